@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
-use crate::record::{DatabaseId, DatabaseName, DatabaseRecord};
+use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, GroupKey};
 
 /// The named databases, as far as this node has applied the catalog's log. Clones share the copy.
 #[derive(Clone, Default)]
@@ -104,6 +104,21 @@ impl Catalog {
             .filter(|record| filter(record))
             .cloned()
             .collect()
+    }
+
+    /// The record of a published group in which `node` has a replica.
+    pub(crate) fn held_by(&self, key: GroupKey, node: &str) -> Option<Arc<DatabaseRecord>> {
+        let record = self.by_uuid(key.uuid);
+        record.filter(|record| {
+            record.key() == Some(key) && record.holders().any(|holder| holder == node)
+        })
+    }
+
+    /// Whether `node` may create a replica of the group.
+    pub(crate) fn plans_replica(&self, key: GroupKey, node: &str) -> bool {
+        let record = self.by_uuid(key.uuid);
+        key.uuid == DatabaseId::CATALOG
+            || record.is_some_and(|record| record.lists_replica(key.id, node))
     }
 
     /// How logs and health reports refer to a database.

@@ -18,14 +18,13 @@ use crate::health::assessor::Assessor;
 use crate::health::summary::DatabasesSummary;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::opener::Opener;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::table::ReplicaTable;
 use crate::maintenance::reviews::Reviewer;
 use crate::maintenance::scrub::{ClusterScrub, ScrubReport, ScrubTarget};
 use crate::peers::messages::{HOSTS, Purpose, RestorePoint};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord};
 use crate::recovery::restorer::Restorer;
-use crate::registry::Registry;
 use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
 use replica::Database;
@@ -41,9 +40,8 @@ pub struct Databases {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     opener: Arc<Opener>,
-    waker: Arc<Waker>,
     assessor: Arc<Assessor>,
     gatherer: Arc<Gatherer>,
     scrub: ClusterScrub,
@@ -121,7 +119,7 @@ impl Databases {
             let record = self.catalog.founded(uuid).await?;
             let mut failure = None;
             if self.should_serve(&record) {
-                match self.waker.wake(&record, Purpose::Client).await {
+                match self.table.wake(&record, Purpose::Client).await {
                     Ok(guard)
                         if guard.group().is_voter()
                             && guard.group().applied_index() >= record.seed_index =>
@@ -178,7 +176,7 @@ impl Databases {
     fn should_serve(&self, record: &DatabaseRecord) -> bool {
         let own = self.nodes.own();
         let open = || {
-            self.registry
+            self.table
                 .get(record.key()?)
                 .map(|replica| replica.database().clone())
         };

@@ -171,9 +171,7 @@ impl Host {
     /// The database is not open, is the default one, or the host has been closed.
     pub fn close_database(&self, id: GroupId) -> BoxFuture<'static, Result<(), Error>> {
         let registry = Arc::clone(&self.registry);
-        let closing = self
-            .runtime
-            .spawn(async move { registry.close(id).await.map(|()| registry.remove(id)) });
+        let closing = self.runtime.spawn(async move { registry.close(id).await });
         Box::pin(async { closing.await.unwrap_or_else(|error| Err(stopped(&error))) })
     }
 

@@ -1,19 +1,19 @@
 //! The life of this node's replicas of the named databases and of the catalog.
 //!
 //! This directory owns their states, their files and their failing checks. It may use `catalog` and
-//! `peers`. Start with [`machine`], which makes every transition.
-#![expect(dead_code, reason = "the host does not drive the machine yet")]
+//! `peers`. [`machine`] makes every transition, [`table`] gives tasks access to it, and [`driver`]
+//! carries out its actions through [`opener`] and [`sleep`]. [`scan`] and [`supervisor`] watch the
+//! closed and the open replicas, and [`reporter`] describes them to other nodes.
 
 pub(crate) mod directory;
+pub(crate) mod driver;
 pub(crate) mod eviction;
-pub(crate) mod evictor;
 pub(crate) mod inventory;
 pub(crate) mod machine;
 pub(crate) mod open_replica;
 pub(crate) mod opener;
-pub(crate) mod places;
 pub(crate) mod reporter;
+pub(crate) mod scan;
 pub(crate) mod sleep;
-pub(crate) mod sleepers;
 pub(crate) mod supervisor;
-pub(crate) mod waking;
+pub(crate) mod table;

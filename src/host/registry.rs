@@ -1,4 +1,4 @@
-//! The one list of the replicas that are open on a host, including that of the default database.
+//! The one list of the slots that are open on a host, including that of the default database.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,15 +6,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::lifecycle::open_replica::OpenReplica;
-use crate::record::GroupKey;
 use replica::{ClaimedDirectory, Database, Resources, Slot};
 use runtime::blocking::blocking;
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::Error;
 use transport::GroupId;
 
-/// The replicas of this host, by group. A group is listed from before its directory is claimed
+/// The slots of this host, by group. A group is listed from before its directory is claimed
 /// until that directory is unlocked again, so two replicas of one group never overlap.
 #[derive(Default)]
 pub(crate) struct Registry(Mutex<List>);
@@ -28,10 +26,8 @@ struct List {
 
 #[derive(Default)]
 struct Entry {
-    /// `None` while the directory is being claimed, and after the slot has closed.
+    /// `None` while the directory is being claimed.
     slot: Option<Arc<Slot>>,
-    /// Set once a replica that can sleep or move has opened. The default database does neither.
-    replica: Option<Arc<OpenReplica>>,
     /// Whether the database may be closed on its own: it is neither opening, nor closing, nor the
     /// default one.
     is_closable: bool,
@@ -49,34 +45,6 @@ impl Registry {
             .values()
             .filter_map(|entry| entry.slot.clone())
             .collect()
-    }
-
-    /// The open replica of a named database or of the catalog.
-    pub(crate) fn get(&self, key: GroupKey) -> Option<Arc<OpenReplica>> {
-        let replica = self.0.lock().entries.get(&key.id)?.replica.clone();
-        replica.filter(|replica| replica.key() == key)
-    }
-
-    /// The open replicas of the named databases and of the catalog.
-    pub(crate) fn all(&self) -> Vec<Arc<OpenReplica>> {
-        let list = self.0.lock();
-        let entries = list.entries.values();
-        entries.filter_map(|entry| entry.replica.clone()).collect()
-    }
-
-    /// Lets requests find a replica whose slot [`Self::open`] has opened.
-    pub(crate) fn admit(&self, replica: &Arc<OpenReplica>) {
-        self.change(|list| {
-            let entry = list.entries.get_mut(&replica.key().id)?;
-            entry.replica.replace(Arc::clone(replica))
-        });
-    }
-
-    /// Hides the admitted replicas from new requests, and returns them. Their slots stay open.
-    pub(crate) fn withdraw_all(&self) -> Vec<Arc<OpenReplica>> {
-        let mut list = self.0.lock();
-        let entries = list.entries.values_mut();
-        entries.filter_map(|entry| entry.replica.take()).collect()
     }
 
     /// Changes the list. The result is dropped after the lock, since a slot has files to close.
@@ -134,7 +102,7 @@ impl Registry {
     }
 
     /// Unlists a group whose slot is closed, so that the group can be opened again.
-    pub(crate) fn remove(&self, id: GroupId) {
+    fn remove(&self, id: GroupId) {
         self.change(|list| list.entries.remove(&id));
     }
 
@@ -164,15 +132,15 @@ impl Registry {
         opened
     }
 
-    /// Closes a slot from [`Self::open`], and unlocks its directory. The group stays listed until
-    /// [`Self::remove`]. The future must not be dropped.
+    /// Closes a slot from [`Self::open`], and unlocks its directory. The future must not be
+    /// dropped.
     pub(crate) async fn close(&self, id: GroupId) -> Result<(), Error> {
         let slot = self.begin_closing(id)?;
         slot.close(Instant::now() + CLOSE_TIMEOUT)
             .await
             .release()
             .await;
-        self.change(|list| list.entries.get_mut(&id)?.slot.take());
+        self.remove(id);
         Ok(())
     }
 }

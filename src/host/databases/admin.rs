@@ -12,6 +12,7 @@ use crate::error::{DatabaseError, Result};
 use crate::groups::catalog_group::CatalogFounder;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::supervisor::Supervisor;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Operations;
 use crate::peers::messages::{FoundCatalog, RecoverCatalog, RecoverFrom, Refresh};
 use crate::peers::nodes::Nodes;
@@ -21,7 +22,6 @@ use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison::Comparer;
 use crate::recovery::restorer::check_time;
 use crate::recovery::survivors::Survivors;
-use crate::registry::Registry;
 use replica::Database;
 use runtime::requests::RequestError;
 use transport::{BoxFuture, GroupId};
@@ -58,7 +58,7 @@ pub struct DatabasesAdmin {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
     comparer: Arc<Comparer>,
@@ -74,7 +74,7 @@ impl DatabasesAdmin {
         default: &Database,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
         comparer: &Arc<Comparer>,
@@ -87,7 +87,7 @@ impl DatabasesAdmin {
             default: default.clone(),
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
             comparer: Arc::clone(comparer),
@@ -206,7 +206,7 @@ impl DatabasesAdmin {
         let replica = self
             .catalog
             .by_uuid(uuid)
-            .and_then(|record| self.registry.get(record.key()?));
+            .and_then(|record| self.table.get(record.key()?));
         let mut index = 0;
         if let Some(replica) = replica {
             replica.database().catch_up(CREATE_TIMEOUT).await?;
@@ -601,7 +601,7 @@ impl DatabasesAdmin {
                 .key()
                 .filter(|_| self.default.config().is_archived)
             {
-                archive_now(&self.nodes, &self.registry, key, &names).await;
+                archive_now(&self.nodes, &self.table, key, &names).await;
             }
             Ok(record)
         })

@@ -20,16 +20,18 @@ use crate::groups::reconciler::Reconciler;
 use crate::groups::seeds::Seeds;
 use crate::health::assessor::Assessor;
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::evictor::Evictor;
+use crate::lifecycle::driver::Driver;
+use crate::lifecycle::eviction::{Policy, SleepReason};
 use crate::lifecycle::inventory::Inventory;
+use crate::lifecycle::machine::Event;
 use crate::lifecycle::opener::Opener;
-use crate::lifecycle::places::Places;
 use crate::lifecycle::reporter::Reporter;
-use crate::lifecycle::sleep::{Reason, Sleep};
-use crate::lifecycle::sleepers::Sleepers;
+use crate::lifecycle::scan::scan;
+use crate::lifecycle::sleep::Sleep;
 use crate::lifecycle::supervisor::Supervisor;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::table::ReplicaTable;
 use crate::maintenance::local_scrub::LocalScrub;
+use crate::maintenance::removal::{empty_trash, remove_tombstoned};
 use crate::maintenance::reviews::Reviewer;
 use crate::maintenance::scrub::ClusterScrub;
 use crate::peers::messages::{
@@ -67,13 +69,19 @@ impl Databases {
         // A crash may have left the initial data of a group behind.
         drop(blocking(|| std::fs::remove_dir_all(scratch)).await);
 
-        let sleep_after = config.databases.sleep_after;
         let operations = &config.databases.operations;
         let tasks = default.group().new_tasks();
         let nodes = Arc::new(Nodes::new(default, &resources.endpoint));
         let catalog = Arc::new(CatalogStore::new(default, nodes.endpoint(GroupId::DEFAULT)));
         let statistics = Arc::new(NodeStatistics::new(&resources.statistics, config.memory));
         let inventory = Inventory::new(&catalog, nodes.own());
+        let policy = Policy {
+            open_max: crate::sizing::open_max(config),
+            sleep_after: config.databases.sleep_after,
+            election_timeout: config.database.election_timeout(),
+        };
+        let (job_sender, jobs) = tokio::sync::mpsc::unbounded_channel();
+        let table = ReplicaTable::new(&nodes, policy, job_sender);
         let opener = Opener::new(
             config,
             resources,
@@ -82,65 +90,53 @@ impl Databases {
             registry,
             &inventory,
             &statistics,
-            &tasks,
-            &bulk,
+            &table,
         );
-        let reporter = Reporter::new(
-            default,
-            &catalog,
-            &nodes,
-            registry,
-            &inventory,
-            opener.places().total(),
-            config,
-        );
-        let waker = Waker::new(&catalog, &nodes, registry, &inventory, &opener, &tasks);
-        let sleep = Sleep::new(&catalog, &nodes, registry, &inventory, &opener, sleep_after);
-        let mover = Mover::new(&catalog, &nodes, registry, &opener, &waker);
+        let reporter = Reporter::new(default, &catalog, &nodes, &table, &inventory, config);
+        let sleep = Sleep::new(&catalog, &nodes, &table, &inventory, &opener);
+        let driver = Arc::new(Driver {
+            catalog: Arc::clone(&catalog),
+            nodes: Arc::clone(&nodes),
+            table: Arc::clone(&table),
+            inventory: Arc::clone(&inventory),
+            opener: Arc::clone(&opener),
+            sleep: Arc::clone(&sleep),
+            tasks: tasks.clone(),
+            bulk_tasks: tasks.on(&bulk),
+        });
+        let mover = Mover::new(&catalog, &nodes, &table);
         let adopter = Adopter::new(&catalog, &nodes, &directory, operations.clone());
         let seeds = Seeds::new(
             default,
             &catalog,
             &nodes,
-            registry,
+            &table,
             &opener,
-            &waker,
             &adopter,
             operations.clone(),
         );
         let founder = Founder::new(
             &catalog,
             &nodes,
+            &table,
             &opener,
             &mover,
             seeds,
             directory.scratch(),
         );
-        let survivors = Survivors::new(&nodes, &inventory, &reporter, &opener, &directory);
+        let survivors = Survivors::new(&nodes, &reporter, &table, &directory);
         let comparer = Comparer::new(&survivors, operations.clone());
-        let evictor = Evictor::new(&nodes, &opener, &sleep, &tasks, sleep_after);
-        let supervisor = Supervisor::new(
-            &catalog, &nodes, registry, &inventory, &opener, &waker, &tasks,
-        );
-        let sleepers = Sleepers::new(&catalog, &nodes, registry, &inventory, &opener, &waker);
-        let local_scrub = LocalScrub::new(
-            default, &catalog, &nodes, registry, &inventory, &opener, &waker,
-        );
-        let reviewer = Reviewer::new(
-            &catalog,
-            &nodes,
-            registry,
-            &waker,
-            operations.clone().filter(|_| default.config().is_archived),
-            opener.places().total(),
-        );
+        let supervisor = Supervisor::new(&catalog, &nodes, &table, &inventory, &opener, &tasks);
+        let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
+        let archiving = operations.clone().filter(|_| default.config().is_archived);
+        let reviewer = Reviewer::new(&catalog, &nodes, &table, archiving);
         let catalog_founder = CatalogFounder::new(
             default, &catalog, &nodes, &reporter, &survivors, &comparer, &founder, &tasks,
         );
         let reconciler = Reconciler::new(
             &catalog,
             &nodes,
-            registry,
+            &table,
             &reporter,
             &mover,
             &founder,
@@ -150,7 +146,7 @@ impl Databases {
             default,
             &catalog,
             &nodes,
-            &waker,
+            &table,
             &tasks,
             operations.clone(),
             directory.scratch(),
@@ -168,7 +164,7 @@ impl Databases {
             default,
             &catalog,
             &nodes,
-            registry,
+            &table,
             &reporter,
             &survivors,
             &comparer,
@@ -179,10 +175,9 @@ impl Databases {
         );
 
         let handlers = Arc::new(Handlers {
-            registry: Arc::clone(registry),
+            table: Arc::clone(&table),
             reporter: Arc::clone(&reporter),
-            waker: Arc::clone(&waker),
-            places: Arc::clone(opener.places()),
+            driver: Arc::clone(&driver),
             sleep,
             restorer: Arc::clone(&restorer),
             reviewer: Arc::clone(&reviewer),
@@ -203,9 +198,8 @@ impl Databases {
             default: default.clone(),
             catalog: Arc::clone(&catalog),
             nodes: Arc::clone(&nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(&table),
             opener: Arc::clone(&opener),
-            waker,
             assessor: Arc::clone(&assessor),
             gatherer,
             scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
@@ -216,11 +210,14 @@ impl Databases {
             tasks: tasks.clone(),
         };
 
+        tasks
+            .on(&bulk)
+            .spawn("drive the replicas", driver.run(jobs));
         tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
         tasks.spawn("log the promises", assessor.log_changes());
         let default = default.clone();
-        let registry = Arc::clone(registry);
-        let archive = default.config().backups.archive.clone();
+        let archive = default.config().backups.archive.value();
+        let archive = archive.unwrap_or_default().to_owned();
         tasks.spawn(
             "recover a missed catalog",
             Arc::clone(&catalog_founder).recover_missed(),
@@ -232,11 +229,21 @@ impl Databases {
             tasks.spawn("poll nodes", reporter.keep_polling());
             tasks
                 .on(&bulk)
-                .spawn("supervise replicas", supervisor.run(evictor, statistics));
-            let following = follow(default, Arc::clone(&catalog), opener, catalog_founder);
+                .spawn("supervise replicas", supervisor.run(statistics));
+            let following = follow(
+                default,
+                Arc::clone(&catalog),
+                Arc::clone(&table),
+                catalog_founder,
+            );
             tasks.spawn("follow the catalog", following);
             tasks.spawn("confirm the catalog", Arc::clone(&catalog).keep_confirmed());
-            let mirroring = mirror_members(catalog, nodes, registry, mover);
+            let mirroring = mirror_members(
+                Arc::clone(&catalog),
+                Arc::clone(&nodes),
+                Arc::clone(&table),
+                mover,
+            );
             tasks.spawn("mirror members", mirroring);
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
@@ -246,12 +253,12 @@ impl Databases {
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());
-            tasks.spawn("empty the trash", Sleepers::empty_trash(directory.clone()));
-            let scanning = Arc::clone(&sleepers).take_inventory(directory, archive);
-            tasks.spawn("take inventory", scanning);
-            tasks.spawn("remove replicas", Arc::clone(&sleepers).remove_tombstoned());
-            tasks.spawn("settle replicas", Arc::clone(&sleepers).settle());
-            tasks.spawn("visit replicas", sleepers.visit());
+            tasks.spawn("empty the trash", empty_trash(directory.clone()));
+            let removing = remove_tombstoned(Arc::clone(&catalog), opener, nodes.own().clone());
+            tasks.spawn("remove replicas", removing);
+            let scanning = scan(catalog, nodes, table, inventory, directory, archive);
+            tasks.spawn("scan replicas", scanning);
+            tasks.spawn("visit replicas", Arc::clone(&local_scrub).visit());
             tasks.spawn("scrub replicas", local_scrub.run());
         });
         databases
@@ -317,10 +324,9 @@ impl Handler for Service {
 
 /// The owners that serve the requests of other hosts.
 struct Handlers {
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
-    waker: Arc<Waker>,
-    places: Arc<Places>,
+    driver: Arc<Driver>,
     sleep: Arc<Sleep>,
     restorer: Arc<Restorer>,
     reviewer: Arc<Reviewer>,
@@ -341,17 +347,21 @@ impl Handlers {
             Request::Evidence(call) => respond(call, |call| self.reporter.evidence(call).map(Ok)),
             Request::Refresh => respond(Refresh, |_| self.supervisor.refresh()),
             Request::Wake(call) => respond(call, |Wake(key, purpose)| {
-                self.waker.wake_for_peer(key, purpose)
+                self.driver.wake_for_peer(key, purpose)
             }),
             Request::Await(call) => respond(call, |Await(key)| {
-                self.places.mark_awaited(key.id);
+                self.table.handle(key, Event::Awaited);
                 ready(Ok(()))
             }),
             Request::Evict(call) => respond(call, |Evict(key, idle_min)| {
-                self.sleep.evict(key, Reason::Evicted(idle_min)).map(Ok)
+                self.sleep
+                    .evict(key, SleepReason::Evicted(idle_min))
+                    .map(Ok)
             }),
             Request::Displace(call) => respond(call, |Displace(key, quiet_min)| {
-                self.sleep.evict(key, Reason::Displaced(quiet_min)).map(Ok)
+                self.sleep
+                    .evict(key, SleepReason::Displaced(quiet_min))
+                    .map(Ok)
             }),
             Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
             Request::Found(call) => respond(call, |plan| self.founder.found(plan)),
@@ -380,9 +390,7 @@ impl Handlers {
             Request::ListRecords(call) => {
                 respond(call, |ListRecords(after)| self.adopter.list(after))
             }
-            Request::Archive(call) => {
-                respond(call, |Archive(key)| archive_here(&self.registry, key))
-            }
+            Request::Archive(call) => respond(call, |Archive(key)| archive_here(&self.table, key)),
             Request::Scrub(call) => respond(call, |call| self.local_scrub.serve(call).map(Ok)),
             Request::Statistics(call) => respond(call, |Statistics(scope, action)| {
                 self.gatherer.local(scope, action)

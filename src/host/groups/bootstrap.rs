@@ -17,9 +17,11 @@ use crate::catalog::store::CatalogStore;
 use crate::catalog::tables::Tables;
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Scratch;
-use crate::lifecycle::opener::{IfBroken, Opener};
-use crate::lifecycle::waking;
-use crate::peers::messages::{COPY_TIMEOUT, Founding, Purpose};
+use crate::lifecycle::eviction::Policy;
+use crate::lifecycle::machine::{Event, IfBroken};
+use crate::lifecycle::opener::Opener;
+use crate::lifecycle::table::ReplicaTable;
+use crate::peers::messages::{COPY_TIMEOUT, Founding};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, GroupKey, Source};
 
@@ -27,6 +29,7 @@ use crate::record::{DatabaseId, GroupKey, Source};
 pub(crate) struct Founder {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
+    table: Arc<ReplicaTable>,
     opener: Arc<Opener>,
     mover: Arc<Mover>,
     seeds: Seeds,
@@ -38,6 +41,7 @@ impl Founder {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
+        table: &Arc<ReplicaTable>,
         opener: &Arc<Opener>,
         mover: &Arc<Mover>,
         seeds: Seeds,
@@ -46,6 +50,7 @@ impl Founder {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
+            table: Arc::clone(table),
             opener: Arc::clone(opener),
             mover: Arc::clone(mover),
             seeds,
@@ -76,14 +81,10 @@ impl Founder {
             ));
         }
         let members = self.mover.prepare_all(key, &plan.nodes, &[]).await?;
-        let lock = self.opener.lock(key).await;
-        let guard = self
-            .opener
-            .open(lock, Purpose::Maintenance, IfBroken::Fail)
-            .await?;
+        let guard = self.table.open(key, IfBroken::Fail).await?;
         guard.group().initialize(&members).await?;
         let nodes = self.nodes.list();
-        let elected = timeout(nodes.allow_for_syncs(waking::LEADER_TIMEOUT), async {
+        let elected = timeout(nodes.allow_for_syncs(Policy::LEADER_TIMEOUT), async {
             while !guard.is_leader() {
                 sleep(Duration::from_millis(2)).await;
             }
@@ -116,8 +117,8 @@ impl Founder {
             guard.restoring().record_event(&text);
         }
         // The group should still be awake when it is published, and when its first client comes.
-        let published_by = tokio::time::Instant::now() + nodes.allow_for_syncs(PUBLICATION_TIME);
-        guard.replica().postpone_sleep(published_by);
+        let time = nodes.allow_for_syncs(PUBLICATION_TIME);
+        self.table.report(guard.replica(), Event::Postponed(time));
         Ok(guard.group().applied_index())
     }
 

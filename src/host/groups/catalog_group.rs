@@ -15,16 +15,16 @@ use super::seeds::is_recovered;
 use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
+use crate::lifecycle::eviction::Policy;
+use crate::lifecycle::machine::IfBroken;
 use crate::lifecycle::open_replica::DatabaseGuard;
-use crate::lifecycle::opener::{IfBroken, Opener};
 use crate::lifecycle::reporter::Reporter;
-use crate::lifecycle::waking;
-use crate::peers::messages::{Discard, Founding, Purpose, RecoverCatalog, RecoverFrom};
+use crate::lifecycle::table::ReplicaTable;
+use crate::peers::messages::{Discard, Founding, RecoverCatalog, RecoverFrom};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey, Source};
 use crate::recovery::comparison::{Choice, Comparer};
 use crate::recovery::survivors::Survivors;
-use crate::registry::Registry;
 use replica::Database;
 use runtime::requests::RequestError;
 use runtime::tasks::Tasks;
@@ -103,7 +103,7 @@ impl CatalogFounder {
         recovery: Option<RecoverCatalog>,
     ) -> Result<Option<String>> {
         let default = &self.default;
-        default.catch_up(waking::LEADER_TIMEOUT).await?;
+        default.catch_up(Policy::LEADER_TIMEOUT).await?;
         default.restoring().check_restored()?;
         let old = default.group().catalog();
         if self.catalog.key().is_some() && recovery.is_none() {
@@ -296,7 +296,7 @@ impl CatalogFounder {
 pub(crate) async fn follow(
     default: Database,
     catalog: Arc<CatalogStore>,
-    opener: Arc<Opener>,
+    table: Arc<ReplicaTable>,
     founder: Arc<CatalogFounder>,
 ) {
     let mut location = default.group().wait_catalog(None).await;
@@ -304,10 +304,8 @@ pub(crate) async fn follow(
         let following = async {
             match catalog.key() {
                 Some(key) => {
-                    let lock = opener.lock(key).await;
                     // If there is no intact replica, the catalog's leader prepares one.
-                    let opened = opener.open(lock, Purpose::Maintenance, IfBroken::Fail);
-                    if let Ok(guard) = opened.await {
+                    if let Ok(guard) = table.open(key, IfBroken::Fail).await {
                         read_changes(&catalog, &guard).await;
                     }
                 }
@@ -333,7 +331,7 @@ pub(crate) async fn follow(
 /// Applies each change of the catalog's replica to the copy in memory, until the replica closes.
 async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
     catalog.attach(Some(replica.replica().database().clone()));
-    let is_open = || !replica.replica().is_closed();
+    let is_open = || !replica.replica().is_closing();
     // A new replica replays states that are long gone, so the copy waits until the replica has
     // caught up. A voter is at most a little behind, and is read even without a leader.
     while is_open() && catalog.refresh().await.is_err() && !replica.group().is_voter() {
@@ -352,12 +350,12 @@ async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
 pub(crate) async fn mirror_members(
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     mover: Arc<Mover>,
 ) {
     loop {
         sleep(INTERVAL).await;
-        if let Err(error) = change_members(&catalog, &nodes, &registry, &mover).await {
+        if let Err(error) = change_members(&catalog, &nodes, &table, &mover).await {
             tracing::debug!(%error, "cannot change the members of the catalog; retrying");
         }
     }
@@ -366,10 +364,10 @@ pub(crate) async fn mirror_members(
 async fn change_members(
     catalog: &CatalogStore,
     nodes: &Nodes,
-    registry: &Registry,
+    table: &ReplicaTable,
     mover: &Mover,
 ) -> Result<()> {
-    let Some(replica) = catalog.key().and_then(|key| registry.get(key)) else {
+    let Some(replica) = catalog.key().and_then(|key| table.get(key)) else {
         return Ok(());
     };
     let group = replica.database().group();

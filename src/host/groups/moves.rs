@@ -10,13 +10,12 @@ use futures_util::future::{join_all, try_join_all};
 
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
-use crate::lifecycle::opener::{IfBroken, Opener};
-use crate::lifecycle::waking;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::eviction::Policy;
+use crate::lifecycle::machine::IfBroken;
+use crate::lifecycle::table::ReplicaTable;
 use crate::peers::messages::{Flush, Prepare, Purpose};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use crate::registry::Registry;
 use runtime::requests::RequestError;
 use runtime::status::MemberStatus;
 
@@ -24,50 +23,31 @@ use runtime::status::MemberStatus;
 pub(crate) struct Mover {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
-    opener: Arc<Opener>,
-    waker: Arc<Waker>,
+    table: Arc<ReplicaTable>,
 }
 
 impl Mover {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
-        opener: &Arc<Opener>,
-        waker: &Arc<Waker>,
+        table: &Arc<ReplicaTable>,
     ) -> Arc<Self> {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
-            opener: Arc::clone(opener),
-            waker: Arc::clone(waker),
+            table: Arc::clone(table),
         })
     }
 
     /// Opens or creates this node's replica, and returns its Raft ID. Serves [`Prepare`].
     pub(crate) async fn prepare(&self, key: GroupKey) -> Result<u64> {
-        let is_planned = || {
-            let record = self.catalog.by_uuid(key.uuid);
-            key.uuid == DatabaseId::CATALOG
-                || record.is_some_and(|record| record.lists_replica(key.id, self.nodes.own()))
-        };
-        if !is_planned() {
-            self.catalog.refresh().await?;
-        }
-        let lock = self.opener.lock(key).await;
-        // Nothing would remove a replica that a late request creates after its tombstone is
-        // cleared.
-        if !is_planned() {
+        let is_planned = || self.catalog.plans_replica(key, self.nodes.own());
+        if !is_planned() && !self.catalog.refresh().await.map(|()| is_planned())? {
             return Err(DatabaseError::unavailable(
                 "the replica is no longer wanted",
             ));
         }
-        let guard = self
-            .opener
-            .open(lock, Purpose::Maintenance, IfBroken::Replace)
-            .await?;
+        let guard = self.table.open(key, IfBroken::Replace).await?;
         Ok(guard.group().raft_id())
     }
 
@@ -115,7 +95,7 @@ impl Mover {
     /// new ones. Serves [`Flush`].
     pub(crate) async fn flush(&self, key: GroupKey) -> Result<()> {
         let refreshed = self.catalog.refresh().await;
-        if let Some(replica) = self.registry.get(key) {
+        if let Some(replica) = self.table.get(key) {
             replica.wait_queued_writes().await;
         }
         refreshed
@@ -145,7 +125,7 @@ impl Mover {
                 .ok_or(DatabaseError::NotFound(uuid.to_string()))
         };
         let guard = self
-            .waker
+            .table
             .wake(&*current().await?, Purpose::Maintenance)
             .await?;
         let key = guard.replica().key();
@@ -174,8 +154,8 @@ impl Mover {
             .await?;
         // Without a quorum, Raft would wait for ever.
         let lost_quorum = async {
-            while guard.replica().leaderless_for() < waking::LEADER_TIMEOUT {
-                tokio::time::sleep(waking::LEADER_TIMEOUT / 10).await;
+            while !self.table.has_lost_leader(guard.replica()) {
+                tokio::time::sleep(Policy::LEADER_TIMEOUT / 10).await;
             }
         };
         let changed = tokio::select! {

@@ -18,13 +18,12 @@ use crate::catalog::Catalog;
 use crate::catalog::store::CatalogStore;
 use crate::config::DatabasesConfig;
 use crate::error::{DatabaseError, Result};
-use crate::lifecycle::inventory::Backoff;
 use crate::lifecycle::reporter::Reporter;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Operations;
 use crate::peers::messages::{COPY_TIMEOUT, Founding, Move};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source, Tombstone};
-use crate::registry::Registry;
 
 /// The next thing to do for a database.
 enum Step {
@@ -56,7 +55,7 @@ struct Schedule {
 pub(crate) struct Reconciler {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
     mover: Arc<Mover>,
     founder: Arc<Founder>,
@@ -68,7 +67,7 @@ impl Reconciler {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         reporter: &Arc<Reporter>,
         mover: &Arc<Mover>,
         founder: &Arc<Founder>,
@@ -77,7 +76,7 @@ impl Reconciler {
         Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             reporter: Arc::clone(reporter),
             mover: Arc::clone(mover),
             founder: Arc::clone(founder),
@@ -118,7 +117,7 @@ impl Reconciler {
                 schedule
                     .backoffs
                     .insert(uuid, (record.source.clone(), backoff));
-                let performing = self.perform(record, step, backoff.failures());
+                let performing = self.perform(record, step, backoff.failures);
                 steps.push(performing.map(move |is_done| (uuid, is_done)).boxed());
             }
             tokio::select! {
@@ -271,7 +270,7 @@ impl Reconciler {
     async fn forget(&self, uuid: DatabaseId) -> Result<()> {
         if let Some(operations) = &self.operations {
             // A restored catalog must not list a database whose archive is gone.
-            let catalog = self.catalog.key().and_then(|key| self.registry.get(key));
+            let catalog = self.catalog.key().and_then(|key| self.table.get(key));
             let not_archived = || DatabaseError::unavailable("the catalog is not archived yet");
             if !catalog
                 .ok_or_else(not_archived)?
@@ -370,6 +369,26 @@ impl Schedule {
             self.idle = Some((Instant::now(), Arc::clone(nodes)));
         }
         steps
+    }
+}
+
+/// Spaces out the attempts at something that keeps failing.
+#[derive(Clone, Copy, Default)]
+struct Backoff {
+    failures: u32,
+    failed_at: Option<Instant>,
+}
+
+impl Backoff {
+    fn fail(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+        self.failed_at = Some(Instant::now());
+    }
+
+    /// Whether the pause has passed, which doubles from 0.5 s to 16 s.
+    fn is_due(self) -> bool {
+        let pause = Duration::from_millis(250 << self.failures.min(6));
+        self.failed_at.is_none_or(|at| at.elapsed() >= pause)
     }
 }
 

@@ -9,9 +9,10 @@ use crate::catalog::store::CatalogStore;
 use crate::catalog::tables::{Tables, read_file};
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::copy_all;
+use crate::lifecycle::eviction::Policy;
+use crate::lifecycle::machine::Need;
 use crate::lifecycle::opener::Opener;
-use crate::lifecycle::waking;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Download, Operations};
 use crate::peers::messages::{Founding, Purpose};
 use crate::peers::nodes::Nodes;
@@ -19,7 +20,6 @@ use crate::record::{DatabaseRecord, GroupKey, Source};
 use crate::recovery::adoption::{Adopter, Findings, merge};
 use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison::OPTIONAL_STORE_TIMEOUT;
-use crate::registry::Registry;
 use replica::{BackupFormat, BackupRequest, Database};
 use runtime::blocking::blocking;
 use transport::GroupId;
@@ -33,22 +33,19 @@ pub(crate) struct Seeds {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     opener: Arc<Opener>,
-    waker: Arc<Waker>,
     adopter: Arc<Adopter>,
     operations: Option<Arc<dyn Operations>>,
 }
 
 impl Seeds {
-    #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         default: &Database,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         opener: &Arc<Opener>,
-        waker: &Arc<Waker>,
         adopter: &Arc<Adopter>,
         operations: Option<Arc<dyn Operations>>,
     ) -> Self {
@@ -56,9 +53,8 @@ impl Seeds {
             default: default.clone(),
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             opener: Arc::clone(opener),
-            waker: Arc::clone(waker),
             adopter: Arc::clone(adopter),
             operations,
         }
@@ -125,7 +121,7 @@ impl Seeds {
         };
         let parent = match request.source.map(record).transpose()? {
             Some(record) => Some((
-                self.waker.wake(&record, Purpose::Maintenance).await?,
+                self.table.wake(&record, Purpose::Maintenance).await?,
                 record,
             )),
             None => None,
@@ -134,7 +130,7 @@ impl Seeds {
             (Some((guard, record)), Some(_)) => {
                 if !archive_now(
                     &self.nodes,
-                    &self.registry,
+                    &self.table,
                     guard.replica().key(),
                     &record.nodes,
                 )
@@ -162,7 +158,7 @@ impl Seeds {
     /// Extracts the database from this node's replica of a group without a quorum. The extraction
     /// works on a copy, so that the replica remains valid if the recovery is abandoned.
     async fn salvage(&self, old: GroupKey, dir: &Path) -> Result<Data> {
-        let lock = self.opener.close_alone(self.opener.lock(old).await).await?;
+        let lock = self.table.lock(old, Need::Removal).await?;
         let mut config = self.opener.config_of(old.id);
         let original = std::mem::replace(&mut config.data_dir, dir.to_owned());
         blocking(move || {
@@ -260,12 +256,12 @@ pub(crate) async fn is_recovered(default: &Database) -> Result<bool> {
 }
 
 async fn back_up(database: &Database, path: PathBuf) -> Result<Data> {
-    database.catch_up(waking::LEADER_TIMEOUT).await?;
+    database.catch_up(Policy::LEADER_TIMEOUT).await?;
     let request = BackupRequest {
         format: BackupFormat::Wal,
         is_compressed: false,
         is_local: true,
-        timeout: waking::LEADER_TIMEOUT,
+        timeout: Policy::LEADER_TIMEOUT,
         caller: None,
     };
     let backup = database.backup(request).await?;

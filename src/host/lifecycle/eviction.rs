@@ -147,8 +147,8 @@ pub(crate) enum AwakeReason {
     Statement,
     #[error("a load is running")]
     Load,
-    #[error("a mount or a transfer is running")]
-    Stream,
+    #[error("a mount is connected")]
+    Mount,
     #[error("a node is moving, scrubbing or checking it")]
     Maintenance,
     #[error("it was used recently")]

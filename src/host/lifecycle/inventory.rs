@@ -1,24 +1,25 @@
-//! What a node remembers about its replicas while they sleep.
+//! The recent history, the failing checks and the last scrub of each replica, which outlast sleep.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::catalog::Catalog;
+use super::machine::{Condition, State};
+use super::table::ReplicaView;
+use crate::catalog::store::CatalogStore;
 use crate::peers::evidence::{History, RECENT, ReplicaEvidence};
 use crate::peers::messages::{DatabaseProblem, Report};
 use crate::record::GroupKey;
-use mutants::Bug;
 use replica::Database;
 use runtime::checks::{Check, Problem};
 use transport::GroupId;
 
-/// The replicas of this node that need attention.
+/// What the status needs to know about the replicas of this node, besides their states.
 pub(crate) struct Inventory {
-    catalog: Catalog,
+    catalog: Arc<CatalogStore>,
     /// The name of this node.
     node: String,
     entries: Mutex<Entries>,
@@ -33,10 +34,6 @@ struct Entries {
     confirmed_at: Option<Instant>,
     /// The replicas that are open or unsettled, or have just settled.
     histories: BTreeMap<GroupKey, History>,
-    /// The replicas that are missing or corrupt. Only a leader's request replaces them.
-    broken: BTreeSet<GroupKey>,
-    /// The replicas that must wake again, because a member or the archive lagged when they closed.
-    unsettled: BTreeMap<GroupKey, Backoff>,
     /// The most severe failing check of each replica.
     problems: BTreeMap<GroupKey, DatabaseProblem>,
     /// Why and when the slot of each replica last failed.
@@ -44,17 +41,10 @@ struct Entries {
 }
 
 impl Entries {
-    fn forget(&mut self, key: GroupKey) {
-        self.broken.remove(&key);
-        self.unsettled.remove(&key);
-        self.problems.remove(&key);
-        self.failures.remove(&key);
-    }
-
     /// A history outlasts the settling, because the other replicas close a little later.
-    fn prune_histories(&mut self) {
+    fn prune_histories(&mut self, view: &BTreeMap<GroupKey, ReplicaView>) {
         self.histories.retain(|key, history| {
-            history.is_open() || history.has_just_settled() || self.unsettled.contains_key(key)
+            history.is_open() || history.has_just_settled() || view.contains_key(key)
         });
     }
 }
@@ -67,9 +57,9 @@ struct ScrubTimes {
 }
 
 impl Inventory {
-    pub(crate) fn new(catalog: &Catalog, node: &str) -> Arc<Self> {
+    pub(crate) fn new(catalog: &Arc<CatalogStore>, node: &str) -> Arc<Self> {
         Arc::new(Self {
-            catalog: catalog.clone(),
+            catalog: Arc::clone(catalog),
             node: node.to_owned(),
             entries: Mutex::default(),
             scrubs: Mutex::default(),
@@ -80,28 +70,12 @@ impl Inventory {
         self.entries.lock().is_taken
     }
 
-    /// Records a comparison of the directories with the catalog. `missing` is evaluated under the
-    /// lock, so that a replica which opens meanwhile does not stay marked as broken.
-    pub(crate) fn record_scan(
-        &self,
-        missing: impl Iterator<Item = GroupKey>,
-        unsettled: Vec<GroupKey>,
-        is_expected: impl Fn(GroupKey) -> bool,
-        has_caught_up: bool,
-    ) {
+    /// Records that the directories were compared with the catalog, which has resulted in `view`.
+    pub(crate) fn record_scan(&self, view: &BTreeMap<GroupKey, ReplicaView>, has_caught_up: bool) {
         let mut entries = self.entries.lock();
-        entries.broken.extend(missing);
-        entries.broken.retain(|key| is_expected(*key));
-        for key in unsettled {
-            entries.unsettled.entry(key).or_default();
-            // The scan has cast doubt on what was known when the replica closed.
-            if !entries.histories.get(&key).is_some_and(History::is_open) {
-                entries.histories.remove(&key);
-            }
-        }
         entries.is_taken = true;
         entries.confirmed_at = has_caught_up.then(Instant::now);
-        entries.prune_histories();
+        entries.prune_histories(view);
     }
 
     pub(crate) fn is_current(&self) -> bool {
@@ -109,17 +83,24 @@ impl Inventory {
         confirmed_at.is_some_and(|at| at.elapsed() < RECENT)
     }
 
-    /// Records that a replica has opened, and whether it was created for that.
-    pub(crate) fn record_opening(&self, key: GroupKey, database: &Database, is_new: bool) {
-        let entries = &mut *self.entries.lock();
-        let was_broken = entries.broken.remove(&key);
-        let history = entries.histories.entry(key).or_default();
-        if is_new || was_broken {
-            *history = History::default();
-        } else if entries.is_taken && !entries.unsettled.contains_key(&key) {
-            history.mark_settled();
+    /// Records that a replica has opened, which was in `condition` until then.
+    pub(crate) fn record_opening(&self, key: GroupKey, database: &Database, condition: Condition) {
+        let histories = &mut self.entries.lock().histories;
+        let history = histories.entry(key).or_default();
+        match condition {
+            Condition::Clean => history.mark_settled(),
+            Condition::Dirty => {}
+            Condition::Suspect | Condition::Broken => *history = History::default(),
         }
         history.sample(database);
+    }
+
+    pub(crate) fn record_closing(&self, key: GroupKey) {
+        self.entries
+            .lock()
+            .histories
+            .entry(key)
+            .and_modify(History::mark_closed);
     }
 
     /// Adds the current state of an open replica to its history.
@@ -131,46 +112,46 @@ impl Inventory {
     }
 
     /// The evidence of all replicas that are not known to be settled.
-    pub(crate) fn evidence(&self) -> BTreeMap<GroupId, ReplicaEvidence> {
+    pub(crate) fn evidence(
+        &self,
+        view: &BTreeMap<GroupKey, ReplicaView>,
+    ) -> BTreeMap<GroupId, ReplicaEvidence> {
         let mut entries = self.entries.lock();
-        entries.prune_histories();
-        let unexamined = entries.unsettled.keys();
-        let mut replicas: BTreeMap<_, _> = unexamined
-            .map(|key| (key.id, ReplicaEvidence::default()))
-            .collect();
+        entries.prune_histories(view);
         let histories = entries.histories.iter();
-        replicas.extend(histories.map(|(key, history)| (key.id, history.evidence())));
+        let mut replicas =
+            BTreeMap::from_iter(histories.map(|(key, history)| (key.id, history.evidence())));
+        for (key, replica) in view {
+            match (replica.state, replica.condition) {
+                (_, Condition::Broken) => drop(replicas.remove(&key.id)),
+                (_, Condition::Suspect) | (State::Closing(Condition::Suspect), _) => {
+                    replicas.insert(key.id, ReplicaEvidence::default());
+                }
+                (_, Condition::Dirty) => _ = replicas.entry(key.id).or_default(),
+                (_, Condition::Clean) => {}
+            }
+        }
         replicas
     }
 
-    /// Forgets a replica that has settled or was removed.
+    /// Forgets a closed replica that is clean, broken or removed.
     pub(crate) fn forget(&self, key: GroupKey) {
         let mut entries = self.entries.lock();
-        entries.forget(key);
-        if let Some(history) = entries.histories.get_mut(&key) {
-            history.mark_closed();
-            history.mark_settled();
-        }
+        entries.problems.remove(&key);
+        entries.failures.remove(&key);
+        entries
+            .histories
+            .entry(key)
+            .and_modify(History::mark_settled);
     }
 
-    pub(crate) fn is_broken(&self, key: GroupKey) -> bool {
-        self.entries.lock().broken.contains(&key) && !mutants::is(Bug::MissingReplicaRecreated)
-    }
-
-    pub(crate) fn mark_broken(&self, key: GroupKey) {
-        let mut entries = self.entries.lock();
-        entries.forget(key);
-        entries.broken.insert(key);
-    }
-
-    /// Reports corruption in a closed replica, and has the replica woken for its repair.
+    /// Reports corruption in a closed replica.
     pub(crate) fn add_finding(&self, key: GroupKey, finding: &str) {
         let problem = Problem::critical(
             format!("The replica is corrupt: {finding}."),
             "Keep the other nodes running, run `wallaby scrub`, and check the node's disk.",
         );
         self.set_problem(key, Some(self.problem(key, Check::Corruption, problem)));
-        self.entries.lock().unsettled.entry(key).or_default().fail();
     }
 
     /// Adds the times that were recorded before the node started.
@@ -199,50 +180,14 @@ impl Inventory {
         };
     }
 
-    /// Lets a broken replica be opened again. Until it has settled, it is not taken to be complete.
-    pub(crate) fn clear_broken(&self, key: GroupKey) {
-        let mut entries = self.entries.lock();
-        if entries.broken.remove(&key) {
-            entries.histories.remove(&key);
-            entries.unsettled.entry(key).or_default();
-        }
-    }
-
-    /// Schedules another wake of a closed replica, after a longer pause than the last one. A
-    /// replica that `has_failed`, or has a recorded failure, is unknown until it opens again.
-    pub(crate) fn mark_unsettled(&self, key: GroupKey, has_failed: bool) {
-        let mut entries = self.entries.lock();
-        entries.unsettled.entry(key).or_default().fail();
-        if has_failed || entries.failures.contains_key(&key) {
-            entries.histories.remove(&key);
-        } else if let Some(history) = entries.histories.get_mut(&key) {
-            history.mark_closed();
-        }
-    }
-
-    /// Offers `select` the unsettled groups whose pause has passed, until it has accepted `limit`,
-    /// and starts the next pause of those. The second argument of `select` is whether the archive
-    /// may lack commits of the group, as after a crash or a failing check.
-    pub(crate) fn take_due<T>(
-        &self,
-        limit: usize,
-        select: impl Fn(GroupKey, bool) -> Option<T>,
-    ) -> Vec<T> {
-        let entries = &mut *self.entries.lock();
-        let due = entries
-            .unsettled
-            .iter_mut()
-            .filter(|(_, backoff)| backoff.is_due());
-        // The longest wait goes first, so that groups which cannot settle do not starve the others.
-        let mut due: Vec<_> = due.collect();
-        due.sort_by_key(|(_, backoff)| backoff.failed_at);
-        let selected = due.into_iter().filter_map(|(key, backoff)| {
-            let history = entries.histories.get(key);
-            let is_urgent =
-                history.is_none_or(History::needs_leader) || entries.problems.contains_key(key);
-            select(*key, is_urgent).inspect(|_| backoff.fail())
-        });
-        selected.take(limit).collect()
+    /// Whether the archive may lack commits of a closed replica, or one of its checks fails.
+    pub(crate) fn needs_leader(&self, key: GroupKey) -> bool {
+        let entries = self.entries.lock();
+        entries
+            .histories
+            .get(&key)
+            .is_none_or(History::needs_leader)
+            || entries.problems.contains_key(&key)
     }
 
     /// Attributes a problem to this node's replica, without recording it.
@@ -276,10 +221,6 @@ impl Inventory {
         }
     }
 
-    pub(crate) fn retain_problems(&self, keep: impl Fn(GroupKey) -> bool) {
-        self.entries.lock().problems.retain(|key, _| keep(*key));
-    }
-
     /// Records the failure of a slot, which stays in the report even if the replica opens again.
     pub(crate) fn record_failure(&self, key: GroupKey, problem: Problem) {
         let failure = (self.problem(key, Check::Service, problem), Instant::now());
@@ -292,42 +233,22 @@ impl Inventory {
         entries
             .failures
             .retain(|_, (_, at)| at.elapsed() < FAILURE_REPORT_TIME);
+        entries
+            .problems
+            .retain(|key, _| self.catalog.is_published(*key));
         let failures = entries.failures.values().map(|(problem, _)| problem);
         let mut problems: Vec<_> = failures.chain(entries.problems.values()).collect();
         // The limit must not hide a problem on which a quorum depends.
         problems.sort_by_cached_key(|problem| problem.priority(&self.node));
         Report {
             has_inventory: entries.is_taken,
-            broken: entries.broken.iter().map(|key| key.id).collect(),
             problems: problems.into_iter().take(PROBLEMS_MAX).cloned().collect(),
             ..Report::default()
         }
     }
 }
 
-/// Spaces out the attempts at something that keeps failing.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Backoff {
-    failures: u32,
-    failed_at: Option<Instant>,
-}
-
-impl Backoff {
-    pub(crate) const fn failures(self) -> u32 {
-        self.failures
-    }
-
-    pub(crate) fn fail(&mut self) {
-        self.failures = self.failures.saturating_add(1);
-        self.failed_at = Some(Instant::now());
-    }
-
-    /// Whether the pause has passed, which doubles from 0.5 s to 16 s.
-    pub(crate) fn is_due(self) -> bool {
-        let pause = Duration::from_millis(250 << self.failures.min(6));
-        self.failed_at.is_none_or(|at| at.elapsed() >= pause)
-    }
-}
-
+/// How long a replica must stay open for a health check to confirm or clear its problem.
+pub(crate) const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(3);
 const FAILURE_REPORT_TIME: Duration = Duration::from_secs(30);
 const PROBLEMS_MAX: usize = 100;

@@ -246,8 +246,7 @@ impl Machine {
             .map_or(&State::Asleep, |entry| &entry.state)
     }
 
-    /// The replicas that are not asleep.
-    pub(crate) fn states(&self) -> impl Iterator<Item = (GroupKey, &State)> {
+    fn states(&self) -> impl Iterator<Item = (GroupKey, &State)> {
         self.active.iter().map(|(key, entry)| (*key, &entry.state))
     }
 
@@ -257,11 +256,9 @@ impl Machine {
             .map_or(Condition::Clean, |unclean| unclean.condition)
     }
 
-    /// The replicas that are not clean.
-    pub(crate) fn conditions(&self) -> impl Iterator<Item = (GroupKey, Condition)> {
-        self.unclean
-            .iter()
-            .map(|(key, unclean)| (*key, unclean.condition))
+    /// The replicas that are not asleep, and then those that are not clean.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = GroupKey> {
+        self.active.keys().chain(self.unclean.keys()).copied()
     }
 
     /// Why a replica does not sleep, if it is open.
@@ -319,7 +316,7 @@ impl Machine {
             Event::Deferred => self.rewake(now, 1),
             _ => {
                 self.update(now, key, |machine, entry| {
-                    machine.transition(now, key, entry, event)
+                    machine.transition(now, key, entry, event);
                 });
                 self.dispatch(now);
             }
@@ -352,6 +349,7 @@ impl Machine {
         }
     }
 
+    #[expect(clippy::too_many_lines, reason = "is the table of transitions")]
     fn transition(&mut self, now: Instant, key: GroupKey, entry: &mut Entry, event: Event) {
         match (&mut entry.state, event) {
             (_, Event::Wanted(id, need)) => entry.waiters.push(Waiter {
@@ -673,7 +671,7 @@ impl Machine {
         for (key, id, why) in expired {
             self.actions.push((key, Action::Reject(id, why)));
             self.update(now, key, |_, entry| {
-                entry.waiters.retain(|waiter| waiter.id != id)
+                entry.waiters.retain(|waiter| waiter.id != id);
             });
         }
     }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::places::Place;
+use super::eviction::{Activity, AwakeReason, Policy, Usage};
 use crate::operations::Jobs;
 use crate::peers::messages::Purpose;
 use crate::record::GroupKey;
@@ -24,7 +24,7 @@ pub(crate) struct OpenReplica {
     moving: tokio::sync::Mutex<()>,
     /// Counts the writes that this node has accepted and must still send: each holds a receiver.
     queued_writes: watch::Sender<()>,
-    opened_at: Instant,
+    is_closed: watch::Sender<bool>,
     state: Mutex<ReplicaState>,
 }
 
@@ -47,52 +47,28 @@ struct ReplicaState {
     served_at: Instant,
     /// When a client last used the database on any node, as far as this one knows.
     used_at: Option<Instant>,
-    /// The applied index, and when the replica opened or that index was last seen to change.
-    applied: (u64, Instant),
-    /// When the replica opened, or last had a leader.
-    led_at: Instant,
-    was_leader: bool,
-    /// When the replica opened, or was last seen to be idle for long enough to be evicted.
-    evictable_at: Instant,
-    attempt: SleepAttempt,
     /// The background jobs, which start once the catalog has published the group.
     jobs: Option<Arc<dyn Jobs>>,
-    /// The replica's place under `-database-max-open`. The catalog needs none.
-    place: Option<Place>,
-    is_closed: bool,
-}
-
-/// The attempts to put a replica to sleep, of which one runs at a time.
-#[derive(Clone, Copy)]
-enum SleepAttempt {
-    RunningSince(Instant),
-    AllowedFrom(Instant),
+    is_closing: bool,
 }
 
 impl OpenReplica {
-    pub(crate) fn new(key: GroupKey, database: Database, place: Option<Place>) -> Self {
-        let now = Instant::now();
+    pub(crate) fn new(key: GroupKey, database: Database) -> Self {
         let state = ReplicaState {
             guards: 0,
             clients: 0,
             occupants: Vec::new(),
-            served_at: now,
+            served_at: Instant::now(),
             used_at: None,
-            applied: (0, now),
-            led_at: now,
-            was_leader: false,
-            evictable_at: now,
-            attempt: SleepAttempt::AllowedFrom(now),
             jobs: None,
-            place,
-            is_closed: false,
+            is_closing: false,
         };
         Self {
             key,
             database,
             moving: tokio::sync::Mutex::default(),
             queued_writes: watch::Sender::default(),
-            opened_at: now,
+            is_closed: watch::Sender::default(),
             state: Mutex::new(state),
         }
     }
@@ -103,10 +79,6 @@ impl OpenReplica {
 
     pub(crate) const fn database(&self) -> &Database {
         &self.database
-    }
-
-    pub(crate) fn open_for(&self) -> Duration {
-        self.opened_at.elapsed()
     }
 
     pub(crate) fn has_guards(&self) -> bool {
@@ -122,74 +94,109 @@ impl OpenReplica {
         self.state.lock().used_at = at;
     }
 
-    /// The time since a client last used the database, or `None` while the replica is in use.
-    pub(crate) fn idle_for(&self) -> Option<Duration> {
+    /// For whom the peers of this replica should open theirs.
+    pub(crate) fn purpose(&self) -> Purpose {
+        if self.has_clients() {
+            Purpose::Client
+        } else {
+            Purpose::Maintenance
+        }
+    }
+
+    /// The nodes of the members from which this replica does not hear.
+    pub(crate) fn silent_members(&self) -> Vec<String> {
+        let members = self.database.group().members().into_iter();
+        members
+            .filter(|member| !member.reachable)
+            .map(|member| member.name)
+            .collect()
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let group = self.database.group();
+        let has_leader = group.has_leader();
+        Usage {
+            activity: self.activity(),
+            has_leader,
+            is_leader: has_leader && group.is_elected(),
+            applied_index: group.applied_index(),
+        }
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
         // Closing would have to wait for a statement that has outlived its request.
-        let is_busy = self.database.group().has_transactions() || self.busy_for().is_some();
-        let state = self.state.lock();
-        let idle = state.used_at.map_or(Duration::MAX, |at| at.elapsed());
-        (state.guards == 0 && !is_busy).then_some(idle)
+        let statement_age = busy_for(self.database.tenant());
+        if statement_age.is_none() && !self.database.group().has_transactions() {
+            let state = self.state.lock();
+            if state.guards == 0 {
+                return state
+                    .used_at
+                    .map_or(Activity::Unused, |at| Activity::Idle(at.elapsed()));
+            }
+        }
+        self.quiet_for(statement_age)
+            .map_or_else(Activity::Pinned, |quiet_for| Activity::Clients {
+                quiet_for,
+            })
     }
 
-    fn busy_for(&self) -> Option<Duration> {
-        busy_for(self.database.tenant())
-    }
-
-    /// For how long the requests and transactions that keep the replica awake have been idle.
-    /// `None` if one of them must not be ended: a long statement, or the node's own work.
-    pub(crate) fn quiet_for(&self) -> Option<Duration> {
-        let quiet = match self.busy_for() {
-            Some(age) if age > DRAIN_TIME => return None,
+    /// For how long the requests and transactions have been idle, or what must not be ended.
+    fn quiet_for(&self, statement_age: Option<Duration>) -> Result<Duration, AwakeReason> {
+        let group = self.database.group();
+        let quiet = match statement_age {
+            _ if group.is_loading() => return Err(AwakeReason::Load),
+            Some(age) if age > Policy::DRAIN_TIME => return Err(AwakeReason::Statement),
             Some(_) => Duration::ZERO,
-            None => self.database.group().quiet_for()?,
+            None => group.quiet_for().ok_or(AwakeReason::Maintenance)?,
         };
         let state = self.state.lock();
         if state.guards > state.clients {
-            return None;
+            return Err(AwakeReason::Maintenance);
         }
         let mut occupants = state.occupants.iter().filter_map(Weak::upgrade);
         occupants.try_fold(quiet.min(state.served_at.elapsed()), |quiet, occupant| {
-            Some(quiet.min(occupant.quiet_for()?))
+            Ok(quiet.min(occupant.quiet_for().ok_or(AwakeReason::Mount)?))
         })
     }
 
-    /// Whether [`Self::displace`] can succeed.
-    pub(crate) fn is_displaceable(&self, quiet_min: Duration) -> bool {
-        self.idle_for().is_some() || self.quiet_for() >= Some(quiet_min)
-    }
-
-    /// Ends the requests and transactions of a replica that has been quiet for `quiet_min`, and
-    /// returns once it is idle. The caller must hold the group's lock, so that no others begin.
-    pub(crate) async fn displace(&self, quiet_min: Duration) -> Option<()> {
+    /// Tries to make a replica idle that has been quiet for `quiet_min`, by ending its requests and
+    /// transactions. It has been in constant use for `turn`, and must be in the state `Proposing`.
+    pub(super) async fn displace(&self, quiet_min: Duration, turn: Duration) {
+        let started = Instant::now();
         let drained = || {
-            timeout(DRAIN_TIME, async {
-                while self.idle_for().is_none() {
-                    sleep(DRAIN_TIME / 100).await;
+            timeout(Policy::DRAIN_TIME, async {
+                while !self.activity().is_idle() {
+                    sleep(Policy::DRAIN_TIME / 100).await;
                 }
             })
         };
-        self.is_displaceable(quiet_min).then_some(())?;
-        if self.idle_for().is_some() || (quiet_min.is_zero() && drained().await.is_ok()) {
-            return Some(());
+        let activity = self.activity();
+        if activity.is_idle()
+            || !activity.is_quiet_for(quiet_min)
+            || (quiet_min.is_zero() && drained().await.is_ok())
+        {
+            return;
         }
-        // The next statement of a transaction may be waiting for the lock, also on another node.
+        // The next statement of a transaction may be waiting to be admitted, also on another node.
         let has_transactions = self.database.group().has_transactions();
-        let is_under_way = self.quiet_for()
-            < Some(if has_transactions {
-                TURN_MIN
-            } else {
-                DRAIN_TIME
-            });
-        // Short work would end by itself, so only an unbroken series of it is cut off.
-        let has_had_its_turn = if is_under_way {
-            self.pinned_for() > TURN_MIN * 4
+        let stalled_after = if has_transactions {
+            Policy::TURN_MIN
         } else {
-            !quiet_min.is_zero() || self.pinned_for() > TURN_MIN
+            Policy::DRAIN_TIME
         };
-        (has_had_its_turn && self.busy_for().is_none()).then_some(())?;
+        let turn = turn + started.elapsed();
+        // Short work would end by itself, so only an unbroken series of it is cut off.
+        let has_had_its_turn = if self.activity().is_quiet_for(stalled_after) {
+            !quiet_min.is_zero() || turn > Policy::TURN_MIN
+        } else {
+            turn > Policy::TURN_MIN * 4
+        };
+        if !has_had_its_turn || busy_for(self.database.tenant()).is_some() {
+            return;
+        }
         tracing::info!(
             database = self.database.tenant().name(),
-            busy_for = ?self.pinned_for(),
+            busy_for = ?turn,
             "disconnecting clients, because another database needs the place"
         );
         self.database.tenant().gave_way(Shortage::Places);
@@ -199,76 +206,7 @@ impl OpenReplica {
             .iter()
             .filter_map(Weak::upgrade)
             .for_each(|occupant| occupant.disconnect());
-        drained().await.ok()
-    }
-
-    /// The time since the replica opened, was used here, or applied the write of any node's client.
-    pub(crate) fn inactive_for(&self) -> Duration {
-        let idle = self.idle_for().unwrap_or_default();
-        let index = self.database.group().applied_index();
-        let applied = &mut self.state.lock().applied;
-        if applied.0 != index {
-            *applied = (index, Instant::now());
-        }
-        idle.min(applied.1.elapsed())
-    }
-
-    pub(crate) fn sample_role(&self) {
-        let is_leader = self.database.is_leader();
-        self.state.lock().was_leader = is_leader;
-    }
-
-    /// The result of the last [`Self::sample_role`]. Asking thousands of replicas would be slow.
-    pub(crate) fn was_leader(&self) -> bool {
-        self.state.lock().was_leader
-    }
-
-    /// Records that the group has a leader now.
-    pub(crate) fn mark_led(&self) {
-        self.state.lock().led_at = Instant::now();
-    }
-
-    /// The time since the replica opened, or was last seen to have a leader.
-    pub(crate) fn leaderless_for(&self) -> Duration {
-        self.state.lock().led_at.elapsed()
-    }
-
-    pub(crate) fn mark_evictable(&self) {
-        self.state.lock().evictable_at = Instant::now();
-    }
-
-    /// The time for which the replica has been in constant use.
-    pub(crate) fn pinned_for(&self) -> Duration {
-        self.state.lock().evictable_at.elapsed()
-    }
-
-    pub(crate) fn may_try_to_sleep(&self) -> bool {
-        matches!(self.state.lock().attempt, SleepAttempt::AllowedFrom(at) if at <= Instant::now())
-    }
-
-    /// When the pause after the last attempt to sleep ended, if that was within `period`.
-    pub(crate) fn attempted_within(&self, period: Duration) -> Option<Instant> {
-        match self.state.lock().attempt {
-            SleepAttempt::AllowedFrom(at) if at.elapsed() < period => Some(at),
-            _ => None,
-        }
-    }
-
-    /// The age of the running attempt to sleep, if there is one.
-    pub(crate) fn trying_to_sleep_for(&self) -> Option<Duration> {
-        match self.state.lock().attempt {
-            SleepAttempt::RunningSince(at) => Some(at.elapsed()),
-            SleepAttempt::AllowedFrom(_) => None,
-        }
-    }
-
-    /// Records that an attempt to sleep is running, until [`Self::postpone_sleep`] is called.
-    pub(crate) fn mark_trying_to_sleep(&self) {
-        self.state.lock().attempt = SleepAttempt::RunningSince(Instant::now());
-    }
-
-    pub(crate) fn postpone_sleep(&self, until: Instant) {
-        self.state.lock().attempt = SleepAttempt::AllowedFrom(until);
+        let _ = drained().await;
     }
 
     pub(crate) async fn lock_for_move(&self) -> tokio::sync::MutexGuard<'_, ()> {
@@ -284,32 +222,35 @@ impl OpenReplica {
         self.queued_writes.closed().await;
     }
 
-    /// Whether the replica has closed, or is about to.
-    pub(crate) fn is_closed(&self) -> bool {
-        self.state.lock().is_closed
+    /// Whether the replica has begun to close.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.state.lock().is_closing
     }
 
-    /// Announces that the replica will close. Returns `true` only to the first caller.
-    pub(crate) fn mark_closed(&self) -> bool {
-        !std::mem::replace(&mut self.state.lock().is_closed, true)
+    pub(super) fn mark_closed(&self) {
+        self.is_closed.send_replace(true);
     }
 
-    /// Lets another replica open, although guards may still refer to this closed one.
-    pub(crate) fn release_place(&self) {
-        self.state.lock().place = None;
+    pub(super) async fn wait_closed(&self) {
+        drop(
+            self.is_closed
+                .subscribe()
+                .wait_for(|is_closed| *is_closed)
+                .await,
+        );
     }
 
     /// Starts the background jobs, unless they are running or the replica is closing.
     pub(crate) fn start_jobs(&self, start: impl FnOnce() -> Box<dyn Jobs>) {
         let mut state = self.state.lock();
-        if state.jobs.is_none() && !state.is_closed {
+        if state.jobs.is_none() && !state.is_closing {
             state.jobs = Some(start().into());
         }
     }
 
     /// Stops the background jobs for good.
     pub(crate) async fn stop_jobs(&self) {
-        self.mark_closed();
+        self.state.lock().is_closing = true;
         let jobs = self.state.lock().jobs.take();
         if let Some(jobs) = jobs {
             jobs.stop().await;
@@ -347,9 +288,9 @@ pub struct DatabaseGuard {
 }
 
 impl DatabaseGuard {
-    /// Creates a guard. The caller must hold the group's lock or another guard, so that the replica
+    /// Creates a guard. The caller must hold the table's lock or another guard, so that the replica
     /// cannot be falling asleep.
-    pub(crate) fn new(replica: &Arc<OpenReplica>, purpose: Purpose) -> Self {
+    pub(super) fn new(replica: &Arc<OpenReplica>, purpose: Purpose) -> Self {
         let mut state = replica.state.lock();
         state.guards += 1;
         state.clients += usize::from(purpose == Purpose::Client);
@@ -403,6 +344,7 @@ impl Deref for DatabaseGuard {
 impl Drop for DatabaseGuard {
     fn drop(&mut self) {
         let mut state = self.replica.state.lock();
+        assert!(state.clients <= state.guards && state.guards > 0);
         state.guards -= 1;
         if self.purpose == Purpose::Client {
             state.clients -= 1;
@@ -411,8 +353,3 @@ impl Drop for DatabaseGuard {
         }
     }
 }
-
-/// How long a displacement waits for requests to end. The clients of the database wait as long.
-const DRAIN_TIME: Duration = Duration::from_millis(600);
-/// For how long a replica in constant use keeps its place, however many others wait.
-const TURN_MIN: Duration = Duration::from_secs(5);

@@ -1,24 +1,23 @@
-//! Opens, closes and removes this node's replicas of named databases, within its limits.
+//! Opens, closes and removes this node's replicas of named databases.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use super::directory::Directory;
 use super::inventory::Inventory;
-use super::open_replica::{DatabaseGuard, OpenReplica};
-use super::places::Places;
+use super::machine::{Condition, Event, IfBroken, Need};
+use super::open_replica::OpenReplica;
+use super::table::ReplicaTable;
 use crate::access::scope;
 use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
-use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, GroupKey};
 use crate::registry::Registry;
@@ -34,22 +33,7 @@ use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::counters::NodeCounter;
 use runtime::error::Error;
 use runtime::health_report::BackupSettings;
-use runtime::tasks::Tasks;
 use transport::GroupId;
-
-/// The right to open or close the replica of a group, and to hand out its first guard.
-pub(crate) struct GroupLock {
-    key: GroupKey,
-    _held: OwnedMutexGuard<()>,
-}
-
-/// What [`Opener::open`] does if the replica is missing or corrupt.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum IfBroken {
-    Fail,
-    /// Creates an empty replica. Its Raft ID is new, so it has no vote until a leader adds it.
-    Replace,
-}
 
 /// Opens and closes every replica except that of the default database.
 pub(crate) struct Opener {
@@ -59,15 +43,10 @@ pub(crate) struct Opener {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     registry: Arc<Registry>,
-    /// Opening and closing run as tasks, so that a cancelled caller leaves nothing half done.
-    tasks: Tasks,
-    /// The same set on the bulk runtime. A replica stays on the runtime that opens it.
-    bulk_tasks: Tasks,
+    table: Arc<ReplicaTable>,
     directory: Directory,
     statistics: Arc<NodeStatistics>,
     inventory: Arc<Inventory>,
-    locks: Mutex<BTreeMap<GroupKey, Weak<tokio::sync::Mutex<()>>>>,
-    places: Arc<Places>,
     /// When replicas have lately closed without their leader, which may still rely on their lease.
     closed_alone_at: Mutex<BTreeMap<GroupId, Instant>>,
     /// The previous process may have left any replica in that way.
@@ -78,15 +57,13 @@ impl Opener {
     #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         config: &Arc<HostConfig>,
-
         resources: &Resources,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
         registry: &Arc<Registry>,
         inventory: &Arc<Inventory>,
         statistics: &Arc<NodeStatistics>,
-        tasks: &Tasks,
-        bulk: &tokio::runtime::Handle,
+        table: &Arc<ReplicaTable>,
     ) -> Arc<Self> {
         Arc::new(Self {
             config: Arc::clone(config),
@@ -98,93 +75,37 @@ impl Opener {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
             registry: Arc::clone(registry),
-            tasks: tasks.clone(),
-            bulk_tasks: tasks.on(bulk),
+            table: Arc::clone(table),
             directory: Directory::within(&config.database.data_dir),
             statistics: Arc::clone(statistics),
             inventory: Arc::clone(inventory),
-            locks: Mutex::default(),
-            places: Places::new(sizing::open_max(config)),
             closed_alone_at: Mutex::default(),
             started_at: Instant::now(),
         })
     }
 
-    pub(crate) const fn places(&self) -> &Arc<Places> {
-        &self.places
-    }
-
-    pub(crate) async fn lock(&self, key: GroupKey) -> GroupLock {
-        let lock = {
-            let mut locks = self.locks.lock();
-            if locks.len() > 4 * self.places.total() {
-                locks.retain(|_, lock| lock.strong_count() > 0);
-            }
-            let listed = locks.entry(key).or_default();
-            let lock = listed.upgrade().unwrap_or_default();
-            *listed = Arc::downgrade(&lock);
-            lock
-        };
-        GroupLock {
-            key,
-            _held: lock.lock_owned().await,
-        }
-    }
-
-    /// Returns a guard for this node's replica. A replica that was closed is opened first, and
-    /// stands for election. The other nodes of the group are not woken.
-    pub(crate) async fn open(
-        self: &Arc<Self>,
-        lock: GroupLock,
-        purpose: Purpose,
+    /// Opens the replica, which then stands for election. An error is what the attempt has found.
+    pub(super) async fn open(
+        &self,
+        key: GroupKey,
         if_broken: IfBroken,
-    ) -> Result<DatabaseGuard> {
-        let key = lock.key;
-        if let Some(replica) = self.registry.get(key) {
-            return Ok(DatabaseGuard::new(&replica, purpose));
-        }
-        if if_broken == IfBroken::Fail && self.inventory.is_broken(key) {
-            return Err(DatabaseError::Unavailable(format!(
-                "the replica on node {} awaits its repair",
-                self.nodes.own()
-            )));
-        }
-        let place = match key.uuid {
-            DatabaseId::CATALOG => None,
-            // The other replicas of a group that is founded or moved hold their places meanwhile.
-            _ => Some(
-                self.places
-                    .take(key.id, if_broken == IfBroken::Replace)
-                    .await?,
-            ),
-        };
-        let is_bulk =
-            place.is_some() && self.places.total() - self.places.free() > BESIDE_ENDPOINT_MAX;
-        let tasks = if is_bulk {
-            &self.bulk_tasks
-        } else {
-            &self.tasks
-        };
-        let this = Arc::clone(self);
-        let opening = async move {
-            let database = this.open_or_replace(key, if_broken).await?;
-            if !this.may_have_granted_lease(key, database.config().election_timeout()) {
+    ) -> Result<Arc<OpenReplica>, Condition> {
+        let opening = async {
+            let database = self.open_or_replace(key, if_broken).await?;
+            if !self.may_have_granted_lease(key, database.config().election_timeout()) {
                 database.group().end_lease();
             }
-            this.resources.counters.count(NodeCounter::Wakes);
-            let replica = Arc::new(OpenReplica::new(key, database, place));
-            let guard = DatabaseGuard::new(&replica, purpose);
-            this.registry.admit(&replica);
-            this.configure(&replica);
-            guard.group().follow_addresses(&this.nodes.list().members());
-            campaign(&this.nodes, &replica);
-            drop(lock);
-            Ok(guard)
+            database
+                .group()
+                .follow_addresses(&self.nodes.list().members());
+            self.resources.counters.count(NodeCounter::Wakes);
+            let replica = Arc::new(OpenReplica::new(key, database));
+            self.configure(&replica);
+            campaign(&self.nodes, &replica);
+            Ok(replica)
         };
         let span = tracing::error_span!("database", name = %self.catalog.describe(key.uuid));
-        tasks
-            .run("open a replica", Box::pin(opening.instrument(span)))
-            .await?
+        opening.instrument(span).await
     }
 
     /// Applies the settings, and starts the background jobs, once the group is published. The
@@ -205,25 +126,40 @@ impl Opener {
         }
     }
 
-    async fn open_or_replace(&self, key: GroupKey, if_broken: IfBroken) -> Result<Database> {
+    async fn open_or_replace(
+        &self,
+        key: GroupKey,
+        if_broken: IfBroken,
+    ) -> Result<Database, Condition> {
         let mut opened = self.open_slot(key, false).await;
-        let is_broken =
-            |opened: &Result<_, Error>| opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt);
         let replaces = if_broken == IfBroken::Replace || mutants::is(Bug::MissingReplicaRecreated);
-        let is_new = replaces && is_broken(&opened);
+        // Nothing would remove a replica that a late request creates after its tombstone is gone.
+        let is_new = replaces
+            && opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt)
+            && self.catalog.plans_replica(key, self.nodes.own());
         if is_new {
             self.inventory.set_scrubbed_at(key, None);
             opened = self.open_slot(key, true).await;
         }
         let inventory = &self.inventory;
-        match &opened {
-            Ok(database) => inventory.record_opening(key, database, is_new),
-            Err(error) if is_broken(&opened) => {
+        match opened {
+            Ok(database) => {
+                let is_known = inventory.is_taken() && !is_new;
+                let condition = if is_known {
+                    self.table.condition(key)
+                } else {
+                    Condition::Suspect
+                };
+                inventory.record_opening(key, &database, condition);
+                Ok(database)
+            }
+            Err(error) if ClaimedDirectory::is_corrupt(&error) => {
                 tracing::info!(%error, "this node has no intact replica");
-                inventory.mark_broken(key);
+                inventory.forget(key);
                 let directory = self.directory.clone();
-                let finding = describe_corruption(error);
+                let finding = describe_corruption(&error);
                 blocking(move || directory.record_finding(key, &finding)).await;
+                Err(Condition::Broken)
             }
             Err(error) => {
                 let cause = format!("The replica cannot be opened: {error}.");
@@ -232,13 +168,9 @@ impl Opener {
                 if inventory.set_problem(key, Some(problem)).is_none() {
                     tracing::warn!(%error, "cannot open the replica");
                 }
-                inventory.mark_unsettled(key, true);
+                Err(Condition::Suspect)
             }
         }
-        // The error omits its cause, which contains paths of the node that a tenant must not see.
-        opened.map_err(|_| {
-            DatabaseError::unavailable("a replica cannot be opened; see its node's log")
-        })
     }
 
     async fn open_slot(&self, key: GroupKey, is_new: bool) -> Result<Database, Error> {
@@ -330,69 +262,34 @@ impl Opener {
             && blocking(move || directory.has_lost_files(id)).await
     }
 
-    /// Closes the replica while its leader may still be running.
-    pub(crate) async fn close_alone(self: &Arc<Self>, lock: GroupLock) -> Result<GroupLock> {
-        // The time must be recorded even if the caller stops waiting, because the close continues.
-        let this = Arc::clone(self);
-        let closing = async move {
-            let id = lock.key.id;
-            let closed = this.close(lock, false).await;
-            this.closed_alone_at.lock().insert(id, Instant::now());
-            closed
-        };
-        self.tasks
-            .run("close a replica alone", Box::pin(closing))
-            .await?
-    }
-
-    /// Like [`Self::close_alone`], if `replica` is still open and `may_close` holds under the lock.
-    pub(crate) async fn close_alone_if(
-        self: &Arc<Self>,
-        replica: &Arc<OpenReplica>,
-        may_close: impl FnOnce() -> bool,
-    ) {
-        let lock = self.lock(replica.key()).await;
-        let open = self.registry.get(replica.key());
-        if open.is_some_and(|open| Arc::ptr_eq(&open, replica)) && may_close() {
-            drop(self.close_alone(lock).await);
+    /// Closes the replica, and returns the condition in which that has left its files.
+    pub(super) async fn close(&self, replica: &OpenReplica, is_alone: bool) -> Condition {
+        let key = replica.key();
+        replica.stop_jobs().await;
+        self.inventory.sample(key, replica.database());
+        drop(self.registry.close(key.id).await);
+        if is_alone {
+            self.closed_alone_at.lock().insert(key.id, Instant::now());
+        }
+        let dir = self.directory.replica(key.id);
+        let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
+        let (scrubbed_at, finding) = blocking(read).await;
+        self.inventory.set_scrubbed_at(key, scrubbed_at);
+        self.inventory.record_closing(key);
+        if let Some(finding) = &finding {
+            self.inventory.add_finding(key, finding);
+        }
+        match finding {
+            _ if replica.database().group().has_failed() => Condition::Suspect,
+            Some(_) => Condition::Dirty,
+            None => Condition::Clean,
         }
     }
 
-    /// Closes the replica if it is open. Unless it `is_settled`, it is woken again later.
-    pub(crate) async fn close(
-        self: &Arc<Self>,
-        lock: GroupLock,
-        is_settled: bool,
-    ) -> Result<GroupLock> {
-        let this = Arc::clone(self);
-        let key = lock.key;
-        let Some(replica) = self.registry.get(key) else {
-            return Ok(lock);
-        };
-        let closing = async move {
-            replica.stop_jobs().await;
-            this.inventory.sample(key, replica.database());
-            drop(this.registry.close(key.id).await);
-            let has_failed = replica.database().group().has_failed();
-            let dir = this.directory.replica(key.id);
-            let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
-            let (scrubbed_at, finding) = blocking(read).await;
-            this.inventory.set_scrubbed_at(key, scrubbed_at);
-            if let Some(finding) = finding {
-                this.inventory.mark_unsettled(key, has_failed);
-                this.inventory.add_finding(key, &finding);
-            } else if is_settled && !has_failed {
-                let directory = this.directory.clone();
-                blocking(move || directory.mark_settled(key)).await;
-                this.inventory.forget(key);
-            } else {
-                this.inventory.mark_unsettled(key, has_failed);
-            }
-            this.registry.remove(key.id);
-            replica.release_place();
-            lock
-        };
-        Ok(self.tasks.run("close a replica", Box::pin(closing)).await?)
+    pub(super) async fn mark_clean(&self, key: GroupKey) {
+        self.inventory.forget(key);
+        let directory = self.directory.clone();
+        blocking(move || directory.mark_settled(key)).await;
     }
 
     /// Whether the files of the replica say that clients could reach its group.
@@ -402,8 +299,8 @@ impl Opener {
     }
 
     /// Closes the replica, and moves it to the trash or, if it `is_purged`, deletes it.
-    pub(crate) async fn remove(self: &Arc<Self>, key: GroupKey, is_purged: bool) -> Result<()> {
-        if let Some(replica) = self.registry.get(key)
+    pub(crate) async fn remove(&self, key: GroupKey, is_purged: bool) -> Result<()> {
+        if let Some(replica) = self.table.get(key)
             && sql::watchdog::runaways()
                 .iter()
                 .any(|runaway| runaway.tenant == *replica.database().tenant())
@@ -413,23 +310,24 @@ impl Opener {
                 "a cancelled statement still runs",
             ));
         }
-        let lock = self.close(self.lock(key).await, true).await?;
+        let lock = self.table.lock(key, Need::Removal).await?;
         let directory = self.directory.clone();
+        let (table, inventory) = (Arc::clone(&self.table), Arc::clone(&self.inventory));
         let removed = blocking(move || {
             let trashed = directory.trash(key.id)?.filter(|_| is_purged);
             directory.mark_settled(key);
+            inventory.set_scrubbed_at(key, None);
+            inventory.forget(key);
+            table.handle(key, Event::Forgotten);
             drop(lock);
             trashed.map_or(Ok(()), std::fs::remove_dir_all)
         });
-        removed.await.map_err(DatabaseError::unavailable)?;
-        self.inventory.set_scrubbed_at(key, None);
-        self.inventory.forget(key);
-        Ok(())
+        removed.await.map_err(DatabaseError::unavailable)
     }
 
     /// Prepares the open replicas for the shutdown of the host, which closes their slots.
     pub(crate) async fn hand_over(&self, deadline: Instant) {
-        let open = self.registry.withdraw_all();
+        let open = self.table.shut_down();
         let handovers = open.iter().map(|replica| async {
             // No other leader may follow to upload the last commits.
             replica.archive(ARCHIVE_TIMEOUT).await;
@@ -460,6 +358,4 @@ fn campaign(nodes: &Nodes, replica: &OpenReplica) {
 
 pub(crate) const FAILURE_REMEDY: &str = "Check the node's disk and its log. If you move the \
     replica's directory away, the cluster replaces it.";
-/// This many replicas share the endpoint's runtime, which saves each message a change of threads.
-const BESIDE_ENDPOINT_MAX: usize = 4;
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(2);

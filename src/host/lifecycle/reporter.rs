@@ -7,7 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::eviction::Activity;
 use super::inventory::Inventory;
+use super::machine::{Condition, State};
+use super::table::{ReplicaTable, ReplicaView};
 use crate::catalog::DEFAULT_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
@@ -15,8 +18,7 @@ use crate::operations::Operations;
 use crate::peers::evidence::{History, RECENT};
 use crate::peers::messages::{Evidence, GetEvidence, Report};
 use crate::peers::nodes::{NodeList, Nodes};
-use crate::record::DatabaseId;
-use crate::registry::Registry;
+use crate::record::{DatabaseId, GroupKey};
 use replica::Database;
 use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
 use runtime::timers::Timer;
@@ -27,9 +29,8 @@ pub(crate) struct Reporter {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     inventory: Arc<Inventory>,
-    open_max: usize,
     default_history: Mutex<History>,
     operations: Option<Arc<dyn Operations>>,
     zone: Option<String>,
@@ -44,18 +45,16 @@ impl Reporter {
         default: &Database,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         inventory: &Arc<Inventory>,
-        open_max: usize,
         config: &HostConfig,
     ) -> Arc<Self> {
         Arc::new(Self {
             default: default.clone(),
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             inventory: Arc::clone(inventory),
-            open_max,
             default_history: Mutex::default(),
             operations: config.databases.operations.clone(),
             zone: config.databases.zone.clone(),
@@ -100,19 +99,20 @@ impl Reporter {
             |id, has_replied| has_replied != Some(true) && request.running.contains(&id);
         let monitor = self.default.monitor();
         let unreachable = monitor.poll_members(&is_outdated, POLL_TIMEOUT).await;
-        let mut open = self.registry.all();
+        let mut open = self.table.all();
         for replica in &open {
             self.inventory.sample(replica.key(), replica.database());
         }
         open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
         // In this order, a scan or a repair that ends meanwhile cannot make a replica look settled.
         let has_current_inventory = self.inventory.is_current();
-        let report = self.report();
-        let mut replicas = self.inventory.evidence();
-        for replica in &open {
-            if let Some(evidence) = replicas.get_mut(&replica.key().id) {
-                evidence.is_pinned =
-                    replica.pinned_for() >= RECENT && replica.quiet_for().is_none();
+        let view = self.table.view();
+        let report = self.report_on(&view);
+        let mut replicas = self.inventory.evidence(&view);
+        for (key, replica) in &view {
+            if let Some((evidence, log)) = replicas.get_mut(&key.id).zip(replica.state.log()) {
+                evidence.is_pinned = matches!(log.usage().activity, Activity::Pinned(_))
+                    && log.busy_for(Instant::now().into()) >= RECENT;
             }
         }
         let mut default = self.default_history.lock();
@@ -131,12 +131,12 @@ impl Reporter {
             loads: self.loads(),
             downloads: self.default.restoring().downloads(),
             scrubs: self.scrub_ages(),
-            occupants: (open.len() >= self.open_max).then(|| occupants.collect()),
+            occupants: (open.len() >= self.table.policy().open_max).then(|| occupants.collect()),
         }
     }
 
     fn loads(&self) -> BTreeMap<String, LoadProgress> {
-        let named = self.registry.all().into_iter().filter_map(|replica| {
+        let named = self.table.all().into_iter().filter_map(|replica| {
             let progress = replica.database().restoring().progress()?;
             Some((
                 self.catalog.by_uuid(replica.key().uuid)?.name.to_string(),
@@ -158,7 +158,7 @@ impl Reporter {
             .select(|record| record.nodes.contains(self.nodes.own()));
         let keys = records.iter().filter_map(|record| record.key());
         let times = keys.chain(self.catalog.key()).map(|key| {
-            let open = self.registry.get(key);
+            let open = self.table.get(key);
             let time = open.and_then(|replica| replica.database().group().scrubbed_at());
             time.or_else(|| self.inventory.scrubbed_at(key))
         });
@@ -187,9 +187,19 @@ impl Reporter {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let mut open = self.registry.all();
+        self.report_on(&self.table.view())
+    }
+
+    fn report_on(&self, view: &BTreeMap<GroupKey, ReplicaView>) -> Report {
         let status = self.default.monitor().status();
-        open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
+        let broken = view
+            .iter()
+            .filter(|(_, replica)| replica.condition == Condition::Broken);
+        let named = view
+            .iter()
+            .filter(|(key, _)| key.uuid != DatabaseId::CATALOG);
+        let states = named.map(|(_, replica)| &replica.state);
+        let logs = states.clone().filter_map(State::log);
         let inventory = self.inventory.report();
         let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());
@@ -206,8 +216,9 @@ impl Reporter {
                 .attached()
                 .map(|catalog| catalog.group().raft_id()),
             has_disk_problem: status.low_disk_space.is_some() || status.disk_hung.is_some(),
-            open: open.len(),
-            leaders: open.iter().filter(|replica| replica.was_leader()).count(),
+            open: states.filter(|state| state.has_replica()).count(),
+            leaders: logs.filter(|log| log.usage().is_leader).count(),
+            broken: broken.map(|(key, _)| key.id).collect(),
             draining: draining.keys().cloned().collect(),
             ..inventory
         }

@@ -14,23 +14,24 @@
 //! transactions and the stalled requests that keep its replica awake.
 
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{maybe_done, try_join_all};
+use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use super::eviction::{Activity, AwakeReason, Policy, SleepReason};
 use super::inventory::Inventory;
+use super::machine::{Condition, Event, Need};
 use super::open_replica::OpenReplica;
-use super::opener::{GroupLock, Opener};
+use super::opener::Opener;
+use super::table::{ReplicaLock, ReplicaTable};
 use crate::catalog::store::CatalogStore;
-use crate::peers::messages::{HOSTS, decode, encode};
+use crate::peers::messages::{Displace, Evict, HOSTS, decode, encode};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
-use crate::registry::Registry;
 use mutants::Bug;
 use transport::{FrameReader, FrameWriter, Priority};
 
@@ -41,7 +42,7 @@ pub(crate) struct Proposal {
     /// For how long the database must have had no client.
     idle_min: Duration,
     applied_index: u64,
-    /// See [`Reason::Displaced`].
+    /// See [`SleepReason::Displaced`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     quiet_min: Option<Duration>,
 }
@@ -64,26 +65,13 @@ pub(crate) struct Decision {
     archived: Option<(String, u64)>,
 }
 
-/// Why the leader may close the group.
-#[derive(Clone, Copy)]
-pub(crate) enum Reason {
-    /// The group has had no client for `sleep_after`. The leader waits for the archive and for
-    /// lagging followers before it closes the group.
-    Idle,
-    /// A node needs the replica's place, and the group has had no client for the given time.
-    Evicted(Duration),
-    /// A node has found no other place, and the clients have been quiet for the given time.
-    Displaced(Duration),
-}
-
 /// Runs the leader's and the follower's side of the protocol.
 pub(crate) struct Sleep {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     inventory: Arc<Inventory>,
     opener: Arc<Opener>,
-    sleep_after: Duration,
     /// Evictions pass over this many of the groups that this node leads, until they are archived.
     /// With a slow store, evictions would otherwise cancel every upload.
     reprieves: Arc<Semaphore>,
@@ -93,48 +81,88 @@ impl Sleep {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         inventory: &Arc<Inventory>,
         opener: &Arc<Opener>,
-        sleep_after: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             inventory: Arc::clone(inventory),
             opener: Arc::clone(opener),
-            sleep_after,
-            reprieves: Arc::new(Semaphore::new((opener.places().total() + 4) / 8)),
+            reprieves: Arc::new(Semaphore::new((table.policy().open_max + 4) / 8)),
         })
     }
 
-    /// On the leader, tries to close the group. Returns `None` if it stays awake.
-    pub(crate) async fn lead(&self, replica: &OpenReplica, reason: Reason) -> Option<()> {
+    /// Tries to close a replica, through its leader if it has one.
+    pub(super) async fn propose(
+        &self,
+        replica: &OpenReplica,
+        reason: SleepReason,
+    ) -> Result<(), AwakeReason> {
+        let (key, database) = (replica.key(), replica.database());
+        let limit = Policy::LEADER_TIMEOUT;
+        match (database.monitor().leader_elsewhere(), reason) {
+            (_, SleepReason::Orphaned) => {
+                let may_close = || {
+                    replica.activity().is_idle()
+                        && !database.group().has_leader()
+                        && database.monitor().pending_rescue().is_none()
+                };
+                self.table.abandon_if(replica, may_close).await;
+            }
+            (Ok(None), _) => return self.lead(replica, reason).await,
+            (Ok(Some(leader)), SleepReason::Evicted(idle_min)) => {
+                drop(
+                    self.nodes
+                        .call(&leader.name, &Evict(key, idle_min), limit)
+                        .await,
+                );
+            }
+            (Ok(Some(leader)), SleepReason::Displaced(quiet_min)) => {
+                drop(
+                    self.nodes
+                        .call(&leader.name, &Displace(key, quiet_min), limit)
+                        .await,
+                );
+            }
+            (Err(_), _) | (_, SleepReason::Idle) => {}
+        }
+        require(replica.is_closing(), AwakeReason::Leader)
+    }
+
+    /// On the leader, tries to close the group.
+    async fn lead(&self, replica: &OpenReplica, reason: SleepReason) -> Result<(), AwakeReason> {
         let key = replica.key();
         let database = replica.database();
         let (idle_min, is_patient) = self.conditions(key, reason);
         let quiet_min = match reason {
-            Reason::Displaced(quiet_min) => Some(quiet_min),
+            SleepReason::Displaced(quiet_min) => Some(quiet_min),
             _ => None,
         };
-        let is_idle =
-            || (database.is_leader() && replica.idle_for() >= Some(idle_min)).then_some(());
-        let is_candidate = || match quiet_min {
-            Some(quiet_min) => {
-                (database.is_leader() && replica.is_displaceable(quiet_min)).then_some(())
-            }
-            None => is_idle(),
+        let check = |quiet_min: Option<Duration>| {
+            require(database.is_leader(), AwakeReason::NoLeader)?;
+            let activity = replica.activity();
+            let is_quiet = quiet_min.is_some_and(|time| activity.is_quiet_for(time));
+            require(
+                is_quiet || activity.is_idle_for(idle_min),
+                AwakeReason::RecentUse,
+            )
         };
-        is_candidate()?;
+        check(quiet_min)?;
         self.opener.configure(replica);
         let may_defer = !idle_min.is_zero();
         self.archive(replica, is_patient, may_defer).await?;
-        if self.opener.is_last_copy(replica).await {
-            return None;
-        }
-        let lock = self.opener.lock(key).await;
-        is_candidate()?;
+        require(
+            !self.opener.is_last_copy(replica).await,
+            AwakeReason::LastCopy,
+        )?;
+        let Ok(lock) = self.table.lock(key, Need::Proposal).await else {
+            // Another attempt has closed the replica.
+            return Ok(());
+        };
+        check(quiet_min)?;
         let data = || {
             database
                 .archiving()
@@ -151,12 +179,12 @@ impl Sleep {
             quiet_min,
         };
         let followers = self.ask_followers(replica, proposal, is_patient).await?;
-        if let Some(quiet_min) = quiet_min {
-            replica.displace(quiet_min).await?;
-        }
-        (data() == last_commit || quiet_min.is_some())
-            .then_some(())
-            .and_then(|()| is_idle())?;
+        self.displace(replica, proposal).await;
+        require(
+            data() == last_commit || quiet_min.is_some(),
+            AwakeReason::RecentUse,
+        )?;
+        check(None)?;
         // While it is displaced, a group in constant use can still commit.
         let have_all = data() == last_commit
             && followers
@@ -171,19 +199,27 @@ impl Sleep {
                 .map(|archive| (archive.url, archive.index)),
         };
         self.close_group(replica, lock, &decision, followers).await;
-        Some(())
+        Ok(())
+    }
+
+    async fn displace(&self, replica: &OpenReplica, proposal: Proposal) {
+        if let Some((quiet_min, log)) = proposal.quiet_min.zip(self.table.log(proposal.key)) {
+            replica
+                .displace(quiet_min, log.busy_for(Instant::now().into()))
+                .await;
+        }
     }
 
     /// For how long the group must have been idle, and whether it waits for the archive and for
     /// lagging followers.
-    fn conditions(&self, key: GroupKey, reason: Reason) -> (Duration, bool) {
+    fn conditions(&self, key: GroupKey, reason: SleepReason) -> (Duration, bool) {
         let record = self.catalog.by_uuid(key.uuid);
         let is_served = record.is_some_and(|record| record.is_served_by(key));
         match reason {
-            Reason::Idle if is_served => (self.sleep_after, true),
-            Reason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
-            Reason::Evicted(idle_min) => (idle_min, false),
-            Reason::Displaced(_) => (Duration::ZERO, false),
+            SleepReason::Idle if is_served => (self.table.policy().sleep_after, true),
+            SleepReason::Idle => (Duration::ZERO, self.catalog.is_published(key)),
+            SleepReason::Evicted(idle_min) => (idle_min, false),
+            SleepReason::Displaced(_) | SleepReason::Orphaned => (Duration::ZERO, false),
         }
     }
 
@@ -191,16 +227,20 @@ impl Sleep {
     async fn close_group(
         &self,
         leader: &OpenReplica,
-        lock: GroupLock,
+        lock: ReplicaLock,
         decision: &Decision,
         followers: Vec<Option<(Answer, FrameWriter, FrameReader)>>,
     ) {
         let database = leader.database();
         database.admin().compact().await;
+        lock.release(agreement(decision.is_settled));
         // On a slow disk the close outlasts the lease, and the followers would elect another
         // leader.
-        let mut closing = pin!(maybe_done(self.opener.close(lock, decision.is_settled)));
-        let _ = timeout(database.config().election_timeout() / 2, &mut closing).await;
+        let _ = timeout(
+            database.config().election_timeout() / 2,
+            leader.wait_closed(),
+        )
+        .await;
         let mut replies = Vec::new();
         for (_, mut writer, reader) in followers.into_iter().flatten() {
             // A follower that misses the decision closes once it has had no leader for a while.
@@ -208,8 +248,7 @@ impl Sleep {
             writer.finish();
             replies.push(reader);
         }
-        closing.as_mut().await;
-        drop(closing.take_output());
+        leader.wait_closed().await;
         for mut reader in replies {
             // Dropping the stream earlier would cancel the follower's side.
             drop(timeout(DECISION_TIMEOUT, reader.next()).await);
@@ -230,23 +269,31 @@ impl Sleep {
         })
     }
 
-    /// Uploads the last commits if that is fast. Returns `None` if the group stays awake for them.
-    async fn archive(&self, leader: &OpenReplica, is_patient: bool, may_defer: bool) -> Option<()> {
+    /// Uploads the last commits if that is fast. Fails if the group stays awake for them.
+    async fn archive(
+        &self,
+        leader: &OpenReplica,
+        is_patient: bool,
+        may_defer: bool,
+    ) -> Result<(), AwakeReason> {
         let jobs = leader.jobs();
         if let Some(jobs) = &jobs {
             jobs.drain_if_fast().await;
         }
         let defers = || may_defer && jobs.is_some_and(|jobs| jobs.defers_eviction(&self.reprieves));
-        (leader.is_drained() || !(is_patient || defers())).then_some(())
+        require(
+            leader.is_drained() || !(is_patient || defers()),
+            AwakeReason::Archive,
+        )
     }
 
-    /// Returns the answer of each follower that has one, or `None` as soon as one objects.
+    /// Returns the answer of each follower that has one, or the first objection.
     async fn ask_followers(
         &self,
         leader: &OpenReplica,
         proposal: Proposal,
         is_patient: bool,
-    ) -> Option<Vec<Option<(Answer, FrameWriter, FrameReader)>>> {
+    ) -> Result<Vec<Option<(Answer, FrameWriter, FrameReader)>>, AwakeReason> {
         let members = leader.database().group().members();
         let nodes = &self.nodes.list();
         let others = members
@@ -265,18 +312,20 @@ impl Sleep {
             match timeout(ANSWER_TIMEOUT, exchange).await.ok().flatten() {
                 Some((Answer::Used(ago), ..)) => {
                     leader.set_used_at(Instant::now().checked_sub(ago));
-                    Err(())
+                    Err(AwakeReason::RecentUse)
                 }
-                Some((Answer::Busy, ..)) if nodes.is_healthy(&member.name) => Err(()),
+                Some((Answer::Busy, ..)) if nodes.is_healthy(&member.name) => {
+                    Err(AwakeReason::Maintenance)
+                }
                 // Work that waits for a hung disk may never end.
                 Some((Answer::Busy, ..)) => Ok(None),
                 Some((Answer::Behind, ..)) if is_patient && nodes.is_healthy(&member.name) => {
-                    Err(())
+                    Err(AwakeReason::Follower)
                 }
                 answer => Ok(answer),
             }
         });
-        try_join_all(answers).await.ok()
+        try_join_all(answers).await
     }
 
     /// On a follower, responds to a proposal and closes the replica if the leader so decides.
@@ -287,19 +336,19 @@ impl Sleep {
         mut frames: FrameReader,
         mut replies: FrameWriter,
     ) -> Option<()> {
-        let lock = self.opener.lock(proposal.key).await;
-        let replica = self.registry.get(proposal.key)?;
+        let lock = self.table.lock(proposal.key, Need::Proposal).await.ok()?;
+        let replica = self.table.get(proposal.key)?;
         let database = replica.database();
-        if let Some(quiet_min) = proposal.quiet_min {
-            replica.displace(quiet_min).await;
-        }
+        self.displace(&replica, proposal).await;
         let has_clients = replica.has_clients() || database.group().has_transactions();
-        let answer = match replica.idle_for() {
-            None if has_clients => Answer::Used(Duration::ZERO),
-            None => Answer::Busy,
-            Some(idle) if idle < proposal.idle_min => Answer::Used(idle),
-            Some(_) if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
-            Some(_) => database
+        let answer = match replica.activity() {
+            Activity::Clients { .. } | Activity::Pinned(_) if has_clients => {
+                Answer::Used(Duration::ZERO)
+            }
+            Activity::Clients { .. } | Activity::Pinned(_) => Answer::Busy,
+            Activity::Idle(idle) if idle < proposal.idle_min => Answer::Used(idle),
+            _ if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
+            _ => database
                 .catch_up(ANSWER_TIMEOUT / 4)
                 .await
                 .map_or(Answer::Behind, |()| Answer::Ready),
@@ -318,15 +367,29 @@ impl Sleep {
         database.admin().compact().await;
         // The leader may not have polled this replica since its problem arose.
         let is_settled = decision.is_settled && !self.inventory.has_problem(proposal.key);
-        self.opener.close(lock?, is_settled).await.ok().map(drop)
+        lock?.release(agreement(is_settled));
+        replica.wait_closed().await;
+        Some(())
     }
 
     /// Tries to close a group whose place a follower needs. Serves `Evict` and `Displace`.
-    pub(crate) async fn evict(&self, key: GroupKey, reason: Reason) {
-        if let Some(replica) = self.registry.get(key) {
-            self.lead(&replica, reason).await;
+    pub(crate) async fn evict(&self, key: GroupKey, reason: SleepReason) {
+        if let Some(replica) = self.table.get(key) {
+            let _ = self.lead(&replica, reason).await;
         }
     }
+}
+
+const fn require(holds: bool, objection: AwakeReason) -> Result<(), AwakeReason> {
+    if holds { Ok(()) } else { Err(objection) }
+}
+
+const fn agreement(is_clean: bool) -> Event {
+    Event::Agreed(if is_clean {
+        Condition::Clean
+    } else {
+        Condition::Dirty
+    })
 }
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

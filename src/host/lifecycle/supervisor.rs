@@ -1,21 +1,20 @@
 //! Watches the open replicas: wakes their missing peers, collects their health, spreads their
-//! leaders, and closes those that have failed or were deleted.
+//! leaders, and reports those that have failed or were deleted.
 
 use std::sync::Arc;
 
 use tokio::time::{Duration, Instant, sleep};
 
-use super::evictor::{Evictor, INSPECTION_INTERVAL, INTERVAL};
-use super::inventory::Inventory;
+use super::inventory::{HEALTH_CHECK_WAIT, Inventory};
+use super::machine::Event;
 use super::open_replica::OpenReplica;
 use super::opener::{FAILURE_REMEDY, Opener};
-use super::waking::{HEALTH_CHECK_WAIT, Waker};
+use super::table::ReplicaTable;
 use crate::catalog::store::CatalogStore;
 use crate::error::Result;
-use crate::peers::messages::{DatabaseProblem, Purpose};
+use crate::peers::messages::{DatabaseProblem, Wake};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
-use crate::registry::Registry;
 use crate::statistics::NodeStatistics;
 use runtime::checks::{Check, Problem};
 use runtime::tasks::Tasks;
@@ -25,10 +24,9 @@ use runtime::timers::Polling;
 pub(crate) struct Supervisor {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
+    table: Arc<ReplicaTable>,
     inventory: Arc<Inventory>,
     opener: Arc<Opener>,
-    waker: Arc<Waker>,
     tasks: Tasks,
 }
 
@@ -36,42 +34,31 @@ impl Supervisor {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
+        table: &Arc<ReplicaTable>,
         inventory: &Arc<Inventory>,
         opener: &Arc<Opener>,
-        waker: &Arc<Waker>,
         tasks: &Tasks,
     ) -> Arc<Self> {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
+            table: Arc::clone(table),
             inventory: Arc::clone(inventory),
             opener: Arc::clone(opener),
-            waker: Arc::clone(waker),
             tasks: tasks.clone(),
         })
     }
 
-    /// Inspects the open replicas periodically, and has `evictor` close some. Runs until the host
-    /// closes.
-    pub(crate) async fn run(
-        self: Arc<Self>,
-        evictor: Arc<Evictor>,
-        statistics: Arc<NodeStatistics>,
-    ) {
+    /// Inspects the open replicas periodically. Runs until the host closes.
+    pub(crate) async fn run(self: Arc<Self>, statistics: Arc<NodeStatistics>) {
         let mut changes = self.catalog.subscribe();
         let applying = async {
             while changes.changed().await.is_ok() {
                 self.enforce_catalog();
-                sleep(INTERVAL).await;
+                sleep(INSPECTION_INTERVAL / 10).await;
             }
         };
-        tokio::join!(
-            applying,
-            evictor.run(&self.registry),
-            self.inspect_all(&statistics)
-        );
+        tokio::join!(applying, self.inspect_all(&statistics));
     }
 
     async fn inspect_all(&self, statistics: &NodeStatistics) {
@@ -85,7 +72,7 @@ impl Supervisor {
             }
             // The timers must also see that the problem has ended.
             let has_disk_problem = last_trouble.is_some_and(|at| at.elapsed() < ACTIVE_FOR);
-            let open = self.registry.all();
+            let open = self.table.all();
             for batch in open.chunks(INSPECTIONS_PER_YIELD) {
                 for replica in batch {
                     let polling = self.polling_of(replica, has_disk_problem);
@@ -94,7 +81,6 @@ impl Supervisor {
                     let is_due = replica.key().id.0 % SWEEP_ROUNDS == round % SWEEP_ROUNDS;
                     if polling != Polling::Off || is_due {
                         self.enforce(replica);
-                        replica.sample_role();
                         self.inventory.sample(replica.key(), replica.database());
                         self.wake_missing_peers(replica, &nodes);
                     }
@@ -113,18 +99,18 @@ impl Supervisor {
     /// How closely a replica must be watched. This is all that an idle one costs in most rounds.
     fn polling_of(&self, replica: &OpenReplica, has_disk_problem: bool) -> Polling {
         let group = replica.database().group();
-        let has_leader = group.has_leader();
-        if has_leader {
-            replica.mark_led();
-        }
-        let is_active = replica.inactive_for() < ACTIVE_FOR || group.has_waiting_work();
-        if replica.open_for() < HEALTH_CHECK_WAIT
+        let Some(log) = self.table.log(replica.key()) else {
+            return Polling::Off;
+        };
+        let now = Instant::now().into();
+        let is_active = log.inactive_for(now) < ACTIVE_FOR || group.has_waiting_work();
+        if log.open_for(now) < HEALTH_CHECK_WAIT
             || replica.key().uuid == DatabaseId::CATALOG
             || self.inventory.has_problem(replica.key())
             || (is_active && has_disk_problem)
         {
             Polling::Full
-        } else if is_active || has_disk_problem || !has_leader {
+        } else if is_active || has_disk_problem || !log.usage().has_leader {
             Polling::Slow
         } else {
             Polling::Off
@@ -132,14 +118,14 @@ impl Supervisor {
     }
 
     fn enforce_catalog(&self) {
-        self.registry
+        self.table
             .all()
             .iter()
             .for_each(|replica| self.enforce(replica));
     }
 
     /// Applies the catalog to an open replica, and closes the replica if it must not keep serving.
-    fn enforce(&self, replica: &Arc<OpenReplica>) {
+    fn enforce(&self, replica: &OpenReplica) {
         self.opener.configure(replica);
         let key = replica.key();
         let database = replica.database();
@@ -161,45 +147,30 @@ impl Supervisor {
         if is_withdrawn {
             replica.set_used_at(None);
         }
-        let must_close = (is_withdrawn && has_clients) || failure.is_some();
-        if must_close && replica.mark_closed() {
-            let opener = Arc::clone(&self.opener);
-            let replica = Arc::clone(replica);
-            let closing = async move { opener.close_alone_if(&replica, || true).await };
-            self.tasks.spawn("close a replica", closing);
+        if failure.is_some() {
+            self.table.report(replica, Event::Failed);
+        } else if is_withdrawn && has_clients {
+            self.table.report(replica, Event::Withdrawn);
         }
     }
 
-    /// Wakes the silent members of an open group, which may have restarted or missed a request.
+    /// Wakes the silent followers, which may have restarted, or closed during a slow election.
     fn wake_missing_peers(&self, replica: &OpenReplica, nodes: &NodeList) {
-        let key = replica.key();
-        let group = replica.database().group();
-        let is_awaited = replica.has_guards() && !group.has_leader();
-        // A new leader commits nothing if its voters have closed during a slow election.
-        if !is_awaited && !group.is_elected() {
+        if !replica.database().group().is_elected() {
             return;
         }
-        let silent = group
-            .members()
-            .into_iter()
-            .filter(|member| !member.reachable);
-        let mut names: Vec<String> = silent.map(|member| member.name).collect();
-        if is_awaited {
-            let record = self.catalog.by_uuid(key.uuid);
-            names.extend(record.iter().flat_map(|record| record.holders()).cloned());
-            names.sort_unstable();
-            names.dedup();
+        let mut names = replica.silent_members();
+        names.retain(|name| nodes.can_vote(name, replica.key().id));
+        if !names.is_empty() {
+            let (nodes, request) = (
+                Arc::clone(&self.nodes),
+                Wake(replica.key(), replica.purpose()),
+            );
+            self.tasks.spawn(
+                "wake peers",
+                async move { nodes.tell(&names, &request).await },
+            );
         }
-        names.retain(|name| nodes.is_reachable(name) && !nodes.has_lost(name, key.id));
-        let purpose = if replica.has_clients() {
-            Purpose::Client
-        } else {
-            Purpose::Maintenance
-        };
-        if is_awaited {
-            self.waker.await_peers(key, names.clone());
-        }
-        self.waker.wake_peers(key, names, purpose);
     }
 
     fn record_health(&self, replica: &OpenReplica) {
@@ -212,7 +183,7 @@ impl Supervisor {
                 .any(|member| member.raft_id == database.group().raft_id())
         };
         // A replica that is joining, electing or closing must not erase what was found before.
-        let is_serving = || !replica.is_closed() && is_member() && database.group().has_route();
+        let is_serving = || !replica.is_closing() && is_member() && database.group().has_route();
         if !self.catalog.is_published(key) || !is_serving() {
             return;
         }
@@ -242,9 +213,10 @@ impl Supervisor {
     /// Transfers the leadership of one database to a node that leads clearly fewer databases, as a
     /// node does after its restart.
     fn spread_leaders(&self, open: &[Arc<OpenReplica>], nodes: &NodeList) {
+        let leads = |key| self.table.log(key).is_some_and(|log| log.usage().is_leader);
         let led = open
             .iter()
-            .filter(|replica| replica.key().uuid != DatabaseId::CATALOG && replica.was_leader());
+            .filter(|replica| replica.key().uuid != DatabaseId::CATALOG && leads(replica.key()));
         let count = led.clone().count();
         let leads_fewer = |name: &str| {
             let report = nodes.0.get(name).map(|node| &node.report);
@@ -255,7 +227,9 @@ impl Supervisor {
             })
         };
         // While databases take turns, each wake elects a leader anyway.
-        if self.opener.places().needed() > 0 || !nodes.0.keys().any(|name| leads_fewer(name)) {
+        if self.table.demand().excess(self.table.policy()) > 0
+            || !nodes.0.keys().any(|name| leads_fewer(name))
+        {
             return;
         }
         for replica in
@@ -290,6 +264,7 @@ impl Supervisor {
     }
 }
 
+const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 /// For how long the timers of a replica run after its last use.
 const ACTIVE_FOR: Duration = Duration::from_secs(6);
 /// Every replica's health is recorded once in this many rounds, well within the 10 s of the status.

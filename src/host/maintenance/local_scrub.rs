@@ -1,19 +1,19 @@
-//! Scrubs this node's replicas, on request and when they are overdue.
+//! Scrubs this node's replicas, on request, once a week, and when they are overdue.
 //!
 //! A sleeping replica is read in place. It is woken only if it is large, unsettled or corrupt. Its
 //! opening then decides whether it can be repaired, or is broken and must be replaced.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::store::CatalogStore;
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::inventory::Inventory;
-use crate::lifecycle::opener::Opener;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::inventory::{HEALTH_CHECK_WAIT, Inventory};
+use crate::lifecycle::machine::{Condition, Event, Need};
+use crate::lifecycle::table::ReplicaTable;
 use crate::peers::messages::{Purpose, Scrub, ScrubOutcome, Scrubbed};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
@@ -30,8 +30,7 @@ pub(crate) struct LocalScrub {
     nodes: Arc<Nodes>,
     registry: Arc<Registry>,
     inventory: Arc<Inventory>,
-    opener: Arc<Opener>,
-    waker: Arc<Waker>,
+    table: Arc<ReplicaTable>,
     directory: Directory,
     /// Requests take turns, so that all of them together keep only one replica awake.
     turn: Mutex<()>,
@@ -44,8 +43,7 @@ impl LocalScrub {
         nodes: &Arc<Nodes>,
         registry: &Arc<Registry>,
         inventory: &Arc<Inventory>,
-        opener: &Arc<Opener>,
-        waker: &Arc<Waker>,
+        table: &Arc<ReplicaTable>,
     ) -> Arc<Self> {
         Arc::new(Self {
             default: default.clone(),
@@ -53,8 +51,7 @@ impl LocalScrub {
             nodes: Arc::clone(nodes),
             registry: Arc::clone(registry),
             inventory: Arc::clone(inventory),
-            opener: Arc::clone(opener),
-            waker: Arc::clone(waker),
+            table: Arc::clone(table),
             directory: Directory::within(&default.config().data_dir),
             turn: Mutex::default(),
         })
@@ -96,28 +93,28 @@ impl LocalScrub {
         }
         let dir = self.directory.replica(key.id);
         found.extend(blocking(move || scrub_files::finding(&dir)).await);
-        if self.inventory.is_broken(key) {
+        if self.table.condition(key) == Condition::Broken {
             return ScrubOutcome::Broken;
         }
         let Some(record) = self.catalog.by_uuid(key.uuid) else {
             // The catalog has no record, and never sleeps.
-            return match self.registry.get(key) {
+            return match self.table.get(key) {
                 Some(replica) if has_joined(replica.database()) => {
                     scrub_open(replica.database(), mode, found).await
                 }
                 _ => ScrubOutcome::Pending(ScrubError::NotOpen.to_string()),
             };
         };
-        if record.key() != Some(key) || !(may_wake || self.registry.get(key).is_some()) {
+        if record.key() != Some(key) || !(may_wake || self.table.get(key).is_some()) {
             return ScrubOutcome::Pending(ScrubError::NotOpen.to_string());
         }
-        match self.waker.wake(&record, Purpose::Maintenance).await {
+        match self.table.wake(&record, Purpose::Maintenance).await {
             Ok(guard) if guard.group().is_voter() && has_joined(&guard) => {
                 scrub_open(&guard, mode, found).await
             }
             Ok(guard) if guard.group().has_leader() => ScrubOutcome::Copying,
             Ok(_) => ScrubOutcome::Pending(ScrubError::NotOpen.to_string()),
-            Err(_) if self.inventory.is_broken(key) => ScrubOutcome::Broken,
+            Err(_) if self.table.condition(key) == Condition::Broken => ScrubOutcome::Broken,
             Err(error) => ScrubOutcome::Pending(error.to_string()),
         }
     }
@@ -125,16 +122,18 @@ impl LocalScrub {
     /// Reads a replica if it sleeps and has settled, and returns whether that was a whole scrub. A
     /// finding makes the replica unsettled, so that it wakes for its repair.
     async fn verify_asleep(&self, key: GroupKey, depth: Depth) -> bool {
-        let lock = self.opener.lock(key).await;
+        let Ok(lock) = self.table.lock(key, Need::Files).await else {
+            return false;
+        };
         let record = self.catalog.by_uuid(key.uuid);
         if !record.is_some_and(|record| self.has_replica(&record) && record.key() == Some(key))
-            || self.registry.get(key).is_some()
-            || self.inventory.is_broken(key)
+            || self.table.condition(key) == Condition::Broken
         {
             return false;
         }
         let directory = self.directory.clone();
         let inventory = Arc::clone(&self.inventory);
+        let table = Arc::clone(&self.table);
         let verify = move || {
             let _lock = lock;
             let dir = directory.replica(key.id);
@@ -148,6 +147,7 @@ impl LocalScrub {
                 tracing::warn!(finding, "a sleeping replica is corrupt; check the disk");
                 directory.record_finding(key, &finding);
                 inventory.add_finding(key, &finding);
+                table.handle(key, Event::Scanned(Condition::Suspect));
                 false
             });
             if is_intact {
@@ -196,11 +196,49 @@ impl LocalScrub {
                 let last = self.inventory.scrubbed_at(key).unwrap_or(created_at);
                 let is_overdue = last.elapsed().is_ok_and(|age| age > OVERDUE_AFTER);
                 // An open replica scrubs itself.
-                if is_overdue && self.registry.get(key).is_none() {
+                if is_overdue && self.table.get(key).is_none() {
                     paced(self.scrub(key, true, ScrubMode::Background, &mut Vec::new())).await;
                 }
             }
             sleep(OVERDUE_INTERVAL).await;
+        }
+    }
+
+    /// Wakes each database once a week, to scrub it and to run its jobs. Its nodes choose the same
+    /// minute, so that one wake serves all. Runs until the host closes.
+    pub(crate) async fn visit(self: Arc<Self>) {
+        let minute = || UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() / 60;
+        let mut visited = minute();
+        loop {
+            sleep(VISIT_INTERVAL).await;
+            let last = std::mem::replace(&mut visited, minute());
+            let is_due = |record: &DatabaseRecord| {
+                let week =
+                    |minute| (minute + record.uuid.hash_with("") % WEEK_MINUTES) / WEEK_MINUTES;
+                week(visited) > week(last)
+                    && record.nodes.contains(self.nodes.own())
+                    && record
+                        .created_at
+                        .elapsed()
+                        .is_ok_and(|age| age > VISIT_TIMEOUT)
+            };
+            for record in self.catalog.select(is_due) {
+                // If the replica cannot be opened, the inventory has already recorded the problem.
+                if let Ok(guard) = self.table.wake(&record, Purpose::Maintenance).await {
+                    // The health checks report what is left unrepaired.
+                    drop(
+                        guard
+                            .group()
+                            .scrub(ScrubMode::Background, &mut Vec::new())
+                            .await,
+                    );
+                    if let Some(jobs) = guard.replica().jobs() {
+                        let _ = timeout(VISIT_TIMEOUT, jobs.maintain()).await;
+                    }
+                    // The replica stays open, so that it can repair or report corrupt pages.
+                    sleep(HEALTH_CHECK_WAIT).await;
+                }
+            }
         }
     }
 }
@@ -241,3 +279,6 @@ async fn paced(work: impl Future) {
 const OVERDUE_AFTER: Duration = Duration::from_secs((7 * 24 + 1) * 60 * 60);
 const OVERDUE_INTERVAL: Duration = Duration::from_secs(60 * 60);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+const VISIT_INTERVAL: Duration = Duration::from_secs(15);
+const VISIT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const WEEK_MINUTES: u64 = 7 * 24 * 60;

@@ -14,19 +14,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::store::CatalogStore;
 use crate::error::Result;
-use crate::lifecycle::waking::Waker;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Operations, ReviewRequest};
 use crate::peers::messages::{COPY_TIMEOUT, ProbeArchive, Purpose, Report, Review};
 use crate::peers::nodes::Nodes;
 use crate::record::DatabaseId;
-use crate::registry::Registry;
 
 /// Requests and serves reviews.
 pub(crate) struct Reviewer {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    registry: Arc<Registry>,
-    waker: Arc<Waker>,
+    table: Arc<ReplicaTable>,
     /// `None` without an archive.
     operations: Option<Arc<dyn Operations>>,
     /// How many reviews run at once. Each takes a place that clients may need.
@@ -42,18 +40,15 @@ impl Reviewer {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        registry: &Arc<Registry>,
-        waker: &Arc<Waker>,
+        table: &Arc<ReplicaTable>,
         operations: Option<Arc<dyn Operations>>,
-        open_max: usize,
     ) -> Arc<Self> {
         Arc::new(Self {
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            registry: Arc::clone(registry),
-            waker: Arc::clone(waker),
+            table: Arc::clone(table),
             operations,
-            reviews_max: (open_max / 4).clamp(1, 8),
+            reviews_max: (table.policy().open_max / 4).clamp(1, 8),
             differ_since: Mutex::default(),
         })
     }
@@ -250,11 +245,11 @@ impl Reviewer {
         let (key, _guard) = match self.catalog.by_uuid(uuid) {
             Some(record) => (
                 record.key(),
-                Some(self.waker.wake(&record, Purpose::Maintenance).await?),
+                Some(self.table.wake(&record, Purpose::Maintenance).await?),
             ),
             None => (self.catalog.key().filter(|key| key.uuid == uuid), None),
         };
-        let replica = key.and_then(|key| self.registry.get(key));
+        let replica = key.and_then(|key| self.table.get(key));
         let leader = replica.filter(|replica| replica.database().is_leader());
         match leader.and_then(|leader| leader.jobs()) {
             Some(jobs) => Ok(jobs.review(verifies).await),

@@ -83,9 +83,13 @@ impl NodeList {
             .is_none_or(|node| node.report.broken.contains(&group))
     }
 
+    pub(crate) fn can_vote(&self, name: &str, group: GroupId) -> bool {
+        self.is_reachable(name) && !self.has_lost(name, group)
+    }
+
     /// Whether a majority of the replicas on `names` can vote.
     pub(crate) fn has_quorum(&self, names: &[String], group: GroupId) -> bool {
-        let can_vote = |name: &&String| self.is_reachable(name) && !self.has_lost(name, group);
+        let can_vote = |name: &&String| self.can_vote(name, group);
         names.iter().filter(can_vote).count() * 2 > names.len()
     }
 
@@ -228,6 +232,12 @@ impl Nodes {
         )?
     }
 
+    /// Sends a request to the other nodes among `names`. The caller repeats it if necessary.
+    pub(crate) async fn tell(&self, names: &[String], request: &impl Call<Response = ()>) {
+        let others = names.iter().filter(|name| **name != self.own);
+        join_all(others.map(|name| self.call(name, request, TELL_TIMEOUT))).await;
+    }
+
     /// Like [`Self::call`], but awaits `local` instead if `name` is this node.
     pub(crate) async fn call_or<C: Call>(
         &self,
@@ -244,6 +254,7 @@ impl Nodes {
     }
 }
 
+const TELL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time that a slow disk adds to opening a group: twenty syncs of three seconds.
 const SLOW_SYNCS_TIME: Duration = Duration::from_secs(60);

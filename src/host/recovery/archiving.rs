@@ -6,16 +6,16 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Result;
+use crate::lifecycle::table::ReplicaTable;
 use crate::peers::messages::Archive;
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
-use crate::registry::Registry;
 
 /// Asks the nodes `names` to upload the commits of an open group. Returns whether the leader, which
 /// is one of them, has done so in time.
 pub(crate) async fn archive_now(
     nodes: &Nodes,
-    registry: &Registry,
+    table: &ReplicaTable,
     key: GroupKey,
     names: &[String],
 ) -> bool {
@@ -25,15 +25,15 @@ pub(crate) async fn archive_now(
         .iter()
         .filter(|name| list.is_reachable(name))
         .map(|name| {
-            let local = Box::pin(archive_here(registry, key));
+            let local = Box::pin(archive_here(table, key));
             nodes.call_or(name, &request, ARCHIVE_TIMEOUT, local)
         });
     join_all(calls).await.contains(&Ok(true))
 }
 
 /// Uploads the last commits of a group, if this node leads it. Serves [`Archive`].
-pub(crate) async fn archive_here(registry: &Registry, key: GroupKey) -> Result<bool> {
-    let Some(replica) = registry.get(key) else {
+pub(crate) async fn archive_here(table: &ReplicaTable, key: GroupKey) -> Result<bool> {
+    let Some(replica) = table.get(key) else {
         return Ok(false);
     };
     // A follower learns of a new leader before that leader is ready, as on every wake.

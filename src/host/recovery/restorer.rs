@@ -13,7 +13,8 @@ use crate::catalog::DEFAULT_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Scratch;
-use crate::lifecycle::waking::{LEADER_TIMEOUT, Waker};
+use crate::lifecycle::eviction::Policy;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Download, Operations};
 use crate::peers::messages::{COPY_TIMEOUT, Purpose, Restore, RestoreOutcome, RestorePoint};
 use crate::peers::nodes::Nodes;
@@ -28,7 +29,7 @@ pub(crate) struct Restorer {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
-    waker: Arc<Waker>,
+    table: Arc<ReplicaTable>,
     tasks: Tasks,
     operations: Option<Arc<dyn Operations>>,
     scratch: PathBuf,
@@ -39,7 +40,7 @@ impl Restorer {
         default: &Database,
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
-        waker: &Arc<Waker>,
+        table: &Arc<ReplicaTable>,
         tasks: &Tasks,
         operations: Option<Arc<dyn Operations>>,
         scratch: PathBuf,
@@ -48,7 +49,7 @@ impl Restorer {
             default: default.clone(),
             catalog: Arc::clone(catalog),
             nodes: Arc::clone(nodes),
-            waker: Arc::clone(waker),
+            table: Arc::clone(table),
             tasks: tasks.clone(),
             operations: operations.filter(|_| default.config().is_archived),
             scratch,
@@ -109,14 +110,14 @@ impl Restorer {
     async fn lead(&self, Restore(source, point): Restore) -> Result<RestoreOutcome> {
         let guard = match source {
             Some(uuid) => Some(
-                self.waker
+                self.table
                     .wake(&*self.catalog.founded(uuid).await?, Purpose::Maintenance)
                     .await?,
             ),
             None => None,
         };
         let database = guard.as_deref().unwrap_or(&self.default);
-        database.catch_up(LEADER_TIMEOUT).await?;
+        database.catch_up(Policy::LEADER_TIMEOUT).await?;
         if let Some(leader) = database.monitor().leader_elsewhere()? {
             return Ok(RestoreOutcome::LedBy(leader.name));
         }

@@ -8,11 +8,11 @@ use futures_util::future::{join_all, try_join_all};
 
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::inventory::Inventory;
-use crate::lifecycle::opener::{IfBroken, Opener};
+use crate::lifecycle::machine::{IfBroken, Rejection};
 use crate::lifecycle::reporter::Reporter;
+use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Commit;
-use crate::peers::messages::{Examine, HasReplica, History, Purpose, Survivor};
+use crate::peers::messages::{Examine, HasReplica, History, Survivor};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use replica::Database;
@@ -23,25 +23,22 @@ use wal::{DeltaHeader, Fence, FenceDecision};
 /// Inspects the replicas of a group, on this node and on the others.
 pub(crate) struct Survivors {
     nodes: Arc<Nodes>,
-    inventory: Arc<Inventory>,
     reporter: Arc<Reporter>,
-    opener: Arc<Opener>,
+    table: Arc<ReplicaTable>,
     directory: Directory,
 }
 
 impl Survivors {
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
-        inventory: &Arc<Inventory>,
         reporter: &Arc<Reporter>,
-        opener: &Arc<Opener>,
+        table: &Arc<ReplicaTable>,
         directory: &Directory,
     ) -> Arc<Self> {
         Arc::new(Self {
             nodes: Arc::clone(nodes),
-            inventory: Arc::clone(inventory),
             reporter: Arc::clone(reporter),
-            opener: Arc::clone(opener),
+            table: Arc::clone(table),
             directory: directory.clone(),
         })
     }
@@ -109,22 +106,15 @@ impl Survivors {
     /// Opens and describes this node's replica, if it is intact. Serves [`Examine`].
     pub(crate) async fn examine(&self, request: Examine) -> Result<Option<Survivor>> {
         let key = request.key;
-        let lock = self.opener.lock(key).await;
-        // A broken replica is tried again, because an operator may have put its directory back.
-        self.inventory.clear_broken(key);
         let unusable = |cause: DatabaseError| {
             DatabaseError::Unavailable(format!(
                 "node {} cannot read its replica ({cause}); repair or stop that node",
                 self.nodes.own()
             ))
         };
-        let guard = match self
-            .opener
-            .open(lock, Purpose::Maintenance, IfBroken::Fail)
-            .await
-        {
-            Err(_) if self.inventory.is_broken(key) => return Ok(None),
-            opened => opened.map_err(unusable)?,
+        let guard = match self.table.open(key, IfBroken::Retry).await {
+            Err(Rejection::Broken) => return Ok(None),
+            opened => opened.map_err(|why| unusable(why.into()))?,
         };
         let members = guard.group().members();
         let may_have_quorum = !request.is_alone
@@ -143,8 +133,8 @@ impl Survivors {
         if !may_have_quorum {
             // No leader will close the replica, and the next recovery may need its place.
             let replica = guard.into_replica();
-            self.opener
-                .close_alone_if(&replica, || !replica.has_guards())
+            self.table
+                .abandon_if(&replica, || !replica.has_guards())
                 .await;
         }
         Ok(Some(Survivor {

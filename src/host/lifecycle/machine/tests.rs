@@ -157,7 +157,7 @@ impl Model {
         }
         assert_eq!(self.waiters.len(), 0, "a waiter got no reply");
         for machine in &self.machines {
-            assert_eq!(machine.states().count() + machine.conditions().count(), 0);
+            assert_eq!(machine.keys().count(), 0);
         }
     }
 
@@ -363,7 +363,7 @@ impl Model {
                 self.schedule(1..30, at, Step::FinishOpening(if_broken));
             }
             Action::WakePeers(purpose) => {
-                self.broadcast(at, Step::Want(Need::Replica(purpose, IfBroken::Fail)))
+                self.broadcast(at, Step::Want(Need::Replica(purpose, IfBroken::Fail)));
             }
             Action::AwaitPeers => {
                 self.broadcast(at, Step::Deliver(Event::Awaited));
@@ -396,10 +396,10 @@ impl Model {
                 self.schedule(0..5, at, Step::Deliver(Event::Unlocked));
             }
             Action::Rewake if self.is_faulty() => {
-                self.schedule(0..1, at, Step::Deliver(Event::Deferred))
+                self.schedule(0..1, at, Step::Deliver(Event::Deferred));
             }
             Action::Rewake => {
-                self.schedule(0..1, at, Step::Want(Need::Group(Purpose::Maintenance)))
+                self.schedule(0..1, at, Step::Want(Need::Group(Purpose::Maintenance)));
             }
         }
     }

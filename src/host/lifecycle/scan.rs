@@ -1,0 +1,138 @@
+//! Compares this node's directories with the catalog, and tells the machine what it finds.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::directory::Directory;
+use super::inventory::Inventory;
+use super::machine::{Condition, Event};
+use super::opener::FAILURE_REMEDY;
+use super::table::ReplicaTable;
+use crate::catalog::store::CatalogStore;
+use crate::peers::messages::Purpose;
+use crate::peers::nodes::Nodes;
+use crate::record::GroupKey;
+use replica::{ScrubError, ScrubMode};
+use runtime::blocking::blocking;
+use runtime::checks::Problem;
+
+/// Runs until the host closes. `archive` is the value of `-archive`, or empty.
+pub(crate) async fn scan(
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    table: Arc<ReplicaTable>,
+    inventory: Arc<Inventory>,
+    directory: Directory,
+    archive: String,
+) {
+    let mut is_confirmed = false;
+    loop {
+        close_deleted(&table, &inventory, &directory).await;
+        // A copy that still replays its log does not list every replica that this node needs.
+        let has_caught_up =
+            is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
+        // A replica is created before the catalog lists it, so the catalog is read first.
+        let expected = catalog.select(|record| record.nodes.contains(nodes.own()));
+        let keys: Vec<GroupKey> = expected.iter().filter_map(|record| record.key()).collect();
+        let is_first = !inventory.is_taken() || (has_caught_up && !is_confirmed);
+        let attached = catalog.attached().filter(|_| has_caught_up);
+        let raft_ids = attached.map(|catalog| [nodes.own_id(), catalog.group().raft_id()]);
+        let (directory, archive, findings) =
+            (directory.clone(), archive.clone(), Arc::clone(&inventory));
+        let listed = blocking(move || {
+            let mut found = find_unusable(&directory, &keys)?;
+            if is_first {
+                directory.follow_archive(&archive, &keys)?;
+                raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
+                for key in directory.unsettled()? {
+                    if keys.binary_search(&key).is_ok()
+                        && let Some(finding) = directory.finding(key)
+                    {
+                        findings.add_finding(key, &finding);
+                    }
+                    found.push((key, Condition::Suspect));
+                }
+            }
+            io::Result::Ok(found)
+        });
+        match listed.await {
+            Ok(found) => {
+                is_confirmed = has_caught_up;
+                for (key, condition) in found {
+                    table.handle(key, Event::Scanned(condition));
+                }
+                let view = table.view();
+                for (key, replica) in &view {
+                    if replica.condition == Condition::Broken
+                        && catalog.held_by(*key, nodes.own()).is_none()
+                    {
+                        table.handle(*key, Event::Forgotten);
+                    }
+                }
+                inventory.record_scan(&view, has_caught_up);
+            }
+            Err(error) => tracing::warn!(%error, "cannot list the directories of the databases"),
+        }
+        sleep(if has_caught_up {
+            INTERVAL
+        } else {
+            INTERVAL / 8
+        })
+        .await;
+    }
+}
+
+fn find_unusable(
+    directory: &Directory,
+    keys: &[GroupKey],
+) -> io::Result<Vec<(GroupKey, Condition)>> {
+    let present = directory.replicas()?;
+    let found = keys.iter().filter_map(|key| {
+        if !present.contains(&key.id) {
+            return Some((*key, Condition::Broken));
+        }
+        // Waking such a replica either has it replaced, or reports why it cannot open.
+        (!directory.is_writable(key.id)).then_some((*key, Condition::Suspect))
+    });
+    Ok(found.collect())
+}
+
+/// Closes the open replicas whose files were deleted, so that they are found to be broken. They
+/// would otherwise keep acknowledging writes that no restart finds.
+async fn close_deleted(table: &Arc<ReplicaTable>, inventory: &Inventory, directory: &Directory) {
+    let (mut open, directory) = (table.all(), directory.clone());
+    let deleted = blocking(move || {
+        open.retain(|replica| {
+            replica.database().group().last_position().is_some()
+                && directory.has_lost_files(replica.key().id)
+        });
+        open
+    });
+    let mut closing = Vec::new();
+    for replica in deleted.await {
+        let group = replica.database().group();
+        // The open files are the last copy of the data, and a scrub writes them back. The health
+        // checks report its failure, and the next scan tries again.
+        if group.members().len() <= 1 {
+            let _guard = table.admit_if_open(replica.key(), Purpose::Maintenance);
+            let scrubbed = group.scrub(ScrubMode::Requested, &mut Vec::new()).await;
+            if !matches!(scrubbed, Err(ScrubError::Moved)) {
+                continue;
+            }
+        }
+        let cause = "The files of the open replica were deleted.";
+        inventory.record_failure(replica.key(), Problem::warning(cause, FAILURE_REMEDY));
+        table.report(&replica, Event::Failed);
+        closing.push(replica);
+    }
+    for replica in closing {
+        replica.wait_closed().await;
+    }
+}
+
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Two scans fit into the time for which the status trusts one.
+const INTERVAL: Duration = Duration::from_secs(4);
