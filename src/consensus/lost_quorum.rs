@@ -110,7 +110,7 @@ pub(crate) async fn ask(consensus: &Consensus, health: &Health, peer: &Peer) {
         && let Ok((_, report)) = call(peer, &ProgressRequest { purge_bytes: None }, TIMEOUT).await
     {
         let mut problems = report.problems.into_iter();
-        if let Some((_, problem)) = problems.find(|(check, _)| check == Check::Leader.name()) {
+        if let Some((_, problem)) = problems.find(|(check, _)| *check == Check::Leader) {
             health.reported.set(Check::Leader, Some(problem));
         }
     }

@@ -191,7 +191,7 @@ impl MembersProgress {
             report
                 .problems
                 .iter()
-                .any(|(name, _)| name == Check::DiskSlow.name())
+                .any(|(check, _)| *check == Check::DiskSlow)
         })
     }
 

@@ -213,6 +213,15 @@ impl Databases {
         self.assessor.health().await
     }
 
+    /// The health of the cluster, with the archive and the mounts of the open database `name`.
+    pub fn health_of<'a>(
+        &'a self,
+        name: &'a str,
+        database: &'a Database,
+    ) -> BoxFuture<'a, ClusterHealth> {
+        Box::pin(self.assessor.health_of(name, database))
+    }
+
     /// The state of all databases, or `None` if the cluster has never had a named one.
     #[must_use]
     pub fn summary(&self, health: &ClusterHealth) -> Option<DatabasesSummary> {

@@ -3,6 +3,7 @@
 //! This directory owns the last assessment. It may read from every directory but `databases`.
 
 pub(crate) mod assessor;
+mod findings;
 mod fitness;
 mod judge;
 pub(crate) mod summary;

@@ -35,7 +35,7 @@ use consensus::progress::MembersProgress;
 use consensus::{Consensus, lost_quorum};
 use raft_log::log::Log;
 use runtime::active_requests::ActiveRequests;
-use runtime::checks::{Check, Problem};
+use runtime::checks::Check;
 use runtime::config::{DatabaseConfig, MembershipPolicy};
 use runtime::environment::Environment;
 use runtime::health::Health;
@@ -146,12 +146,7 @@ impl HealthMonitor {
                 problem.remedy = obstacle.remedy;
             }
             let problem = lost_quorum::problem(&self.consensus, &self.progress).unwrap_or(problem);
-            add(
-                &mut health,
-                Check::Leader,
-                &self.consensus.member().name,
-                problem,
-            );
+            health.add(Check::Leader, &self.consensus.member().name, None, problem);
         }
         let leader = members.iter().find(|member| member.leader);
         let leader = leader.and_then(|leader| self.progress.progress_of(leader.raft_id));
@@ -164,7 +159,7 @@ impl HealthMonitor {
             let progress = self.progress.progress_of(member.raft_id);
             let report = peer.report.unwrap_or_default();
             let pending = match (&progress, member.leader) {
-                (None, _) => vec![Check::Unreachable.name().to_owned()],
+                (None, _) => vec![Check::Unreachable.into()],
                 (_, true) => report.pending_on_leader,
                 (_, false) => report.pending,
             };
@@ -174,7 +169,7 @@ impl HealthMonitor {
                 let problem = rejected(member).unwrap_or_else(|| {
                     observed::unreachable(member, progress.as_ref(), has_quorum)
                 });
-                add(&mut health, Check::Unreachable, &member.name, problem);
+                health.add(Check::Unreachable, &member.name, None, problem);
                 continue;
             }
             if member.leader {
@@ -182,15 +177,15 @@ impl HealthMonitor {
                 health.mounts = report.mounts;
             }
             for (check, problem) in report.problems {
-                health.add(&check, &member.name, None, problem);
+                health.add(check, &member.name, None, problem);
             }
             let compared = progress.as_ref().zip(leader.as_ref());
             if let Some(problem) =
                 compared.and_then(|(own, leader)| observed::divergence(own, leader))
             {
-                add(&mut health, Check::Divergence, &member.name, problem);
+                health.add(Check::Divergence, &member.name, None, problem);
             }
-            for check in &pending {
+            for check in pending {
                 health.add_pending(check, &member.name);
             }
         }
@@ -206,10 +201,6 @@ impl HealthMonitor {
         let version = self.settings.get().cluster_version;
         (has_version && version < ClusterVersion::CURRENT).then(|| NOT_FINALIZED.to_owned())
     }
-}
-
-pub(crate) fn add(health: &mut ClusterHealth, check: Check, node: &str, problem: Problem) {
-    health.add(check.name(), node, None, problem);
 }
 
 const NOT_FINALIZED: &str = "The upgrade is not finalized: a node can still return to 0.4.0, and a \

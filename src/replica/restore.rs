@@ -157,7 +157,7 @@ impl Restore {
                 restorer = Restorer::Unknown;
             } else if problems
                 .iter()
-                .any(|(check, _)| check == Check::AutoRestore.name())
+                .any(|(check, _)| *check == Check::AutoRestore)
             {
                 return Restorer::Peer(voter.name);
             }

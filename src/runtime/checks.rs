@@ -118,35 +118,118 @@ checks! {
 }
 
 impl Check {
-    /// What a failure of the check with this name means for the promises. A check that has not run
-    /// has no severity, and gets its worst effect. Warnings about the future have none.
+    /// What a failure means for the promises. A check that has not run has no severity, and gets
+    /// its worst effect.
     #[must_use]
-    pub fn effect_of(name: &str, severity: Option<Severity>) -> Option<Effect> {
+    pub fn effect(self, severity: Option<Severity>) -> Option<Effect> {
         let is_critical = severity != Some(Severity::Warning);
-        let check = Self::ALL.iter().find(|check| check.name() == name)?;
-        Some(match check {
+        let [available, redundant, recoverable] = Promise::ALL.map(Effect::Breaks);
+        match self {
             Self::Service | Self::Unreachable | Self::DiskHung | Self::Divergence => {
-                Effect::Disables
+                Some(Effect::Disables)
             }
-            Self::SchemaRead | Self::DiskSpace if is_critical => Effect::Disables,
-            Self::DiskSlow => Effect::Weakens,
-            Self::Corruption | Self::NodeCertificate if is_critical => Effect::Weakens,
+            Self::SchemaRead | Self::DiskSpace => is_critical.then_some(Effect::Disables),
+            Self::DiskSlow => Some(Effect::Weakens),
+            Self::Corruption | Self::NodeCertificate => is_critical.then_some(Effect::Weakens),
             Self::Leader | Self::WriteWait | Self::RequestFailures | Self::AutoRestore => {
-                Effect::Breaks(Promise::Available)
+                Some(available)
             }
-            Self::Memory | Self::MountCommit | Self::MountLease | Self::HttpCertificate
-                if is_critical =>
-            {
-                Effect::Breaks(Promise::Available)
+            Self::Memory | Self::MountCommit | Self::HttpCertificate => {
+                is_critical.then_some(available)
             }
+            Self::MountLease => Some(if is_critical { available } else { redundant }),
             Self::Backup
             | Self::ArchiveTimeline
             | Self::ArchiveIntegrity
-            | Self::ArchiveVerification => Effect::Breaks(Promise::Recoverable),
-            Self::MountLease => Effect::Breaks(Promise::Redundant),
-            Self::ArchiveConfig if is_critical => Effect::Breaks(Promise::Recoverable),
-            _ => return None,
-        })
+            | Self::ArchiveVerification => Some(recoverable),
+            Self::ArchiveConfig => is_critical.then_some(recoverable),
+            // These warn about the future, or name the cause of what other evidence shows.
+            Self::Reopened
+            | Self::Panic
+            | Self::ProtocolVersion
+            | Self::SplitBrain
+            | Self::Contention
+            | Self::Runaway
+            | Self::Checkpoint
+            | Self::AutoBackupConfig
+            | Self::Archive
+            | Self::AutoBackup
+            | Self::Credentials
+            | Self::LogOutput
+            | Self::Clock
+            | Self::ForeignKeys
+            | Self::DanglingKeys
+            | Self::ChangeCapture
+            | Self::ChangeDelivery
+            | Self::ChangeLag
+            | Self::MountLag
+            | Self::Flags => None,
+        }
+    }
+}
+
+/// What a finding is about. It is encoded as its name.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(from = "String", into = "String")]
+pub enum Topic {
+    /// A check of a node or a replica.
+    Check(Check),
+    /// A promise, against which only the comparison of the replicas speaks.
+    Promise(Promise),
+    /// A check of a newer release.
+    Unknown(String),
+}
+
+impl Topic {
+    /// The name in `/status`, metrics and logs.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Check(check) => check.name(),
+            Self::Promise(promise) => promise.name(),
+            Self::Unknown(name) => name,
+        }
+    }
+
+    /// See [`Check::effect`]. No failover may rely on a node with an unknown critical problem.
+    #[must_use]
+    pub fn effect(&self, severity: Option<Severity>) -> Option<Effect> {
+        match self {
+            Self::Check(check) => check.effect(severity),
+            Self::Promise(_) => None,
+            Self::Unknown(_) => (severity == Some(Severity::Critical)).then_some(Effect::Weakens),
+        }
+    }
+}
+
+impl PartialEq<Check> for Topic {
+    fn eq(&self, check: &Check) -> bool {
+        *self == Self::Check(*check)
+    }
+}
+
+impl From<Check> for Topic {
+    fn from(check: Check) -> Self {
+        Self::Check(check)
+    }
+}
+
+impl From<Promise> for Topic {
+    fn from(promise: Promise) -> Self {
+        Self::Promise(promise)
+    }
+}
+
+impl From<String> for Topic {
+    fn from(name: String) -> Self {
+        let known = Check::ALL.iter().find(|check| check.name() == name);
+        known.map_or(Self::Unknown(name), |check| Self::Check(*check))
+    }
+}
+
+impl From<Topic> for String {
+    fn from(topic: Topic) -> Self {
+        topic.name().to_owned()
     }
 }
 

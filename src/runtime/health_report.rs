@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::active_requests::SlowWrite;
-use crate::checks::{Check, Effect, Problem, Severity};
+use crate::checks::{Check, Effect, Problem, Severity, Topic};
 use crate::mounts::MountsStatus;
 use crate::promises::{Judgement, Promise, Promises, Verdict};
 
@@ -73,16 +73,16 @@ pub struct ArchiveSummary {
 /// What a node reports about itself. This is a wire format.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct HealthReport {
-    /// The failing checks, by name, so that an older node can show the checks of a newer one.
-    pub problems: Vec<(String, Problem)>,
+    /// The failing checks.
+    pub problems: Vec<(Topic, Problem)>,
     /// The node's flags for archiving and automatic backups.
     pub backups: BackupSettings,
     /// Set on a leader that archives.
     pub archive: Option<ArchiveSummary>,
     /// The checks that have not run yet.
-    pub pending: Vec<String>,
+    pub pending: Vec<Topic>,
     /// Replaces `pending` if the node leads. It may have been elected since it made the report.
-    pub pending_on_leader: Vec<String>,
+    pub pending_on_leader: Vec<Topic>,
     /// Whether a long statement, a transaction or a backlog occupies the node's writer.
     pub is_writer_busy: bool,
     /// Lets the leader name the client of a write that this node has forwarded.
@@ -96,8 +96,8 @@ pub struct HealthReport {
 /// A check that has not run yet on one node.
 #[derive(Clone, Debug)]
 pub struct PendingCheck {
-    /// The name of the check.
-    pub check: String,
+    /// The check or the promise.
+    pub check: Topic,
     /// The name of the node.
     pub node: String,
 }
@@ -105,8 +105,8 @@ pub struct PendingCheck {
 /// A failing check, or evidence against a promise, on one node.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// The name of the check or the promise.
-    pub check: String,
+    /// The check or the promise.
+    pub check: Topic,
     /// The name of the affected node.
     pub node: String,
     /// Severity, cause and remedy.
@@ -119,7 +119,7 @@ impl Finding {
     /// What the finding means for the promises, if it is that of a check.
     #[must_use]
     pub fn effect(&self) -> Option<Effect> {
-        Check::effect_of(&self.check, Some(self.problem.severity))
+        self.check.effect(Some(self.problem.severity))
     }
 }
 
@@ -196,15 +196,22 @@ impl ClusterHealth {
 
     /// Whether a check of the node itself fails.
     #[must_use]
-    pub fn fails(&self, check: &str, node: &str) -> bool {
+    pub fn fails(&self, check: Check, node: &str) -> bool {
         self.findings.iter().any(|finding| {
             finding.check == check && finding.node == node && finding.databases.is_empty()
         })
     }
 
-    /// Adds a finding, unless the check already fails on that node. Databases with the same problem
-    /// share a finding.
-    pub fn add(&mut self, check: &str, node: &str, database: Option<&str>, problem: Problem) {
+    /// Adds a finding. A node keeps the most severe one of each check, and databases with the same
+    /// problem share one.
+    pub fn add(
+        &mut self,
+        check: impl Into<Topic>,
+        node: &str,
+        database: Option<&str>,
+        problem: Problem,
+    ) {
+        let check = check.into();
         // Causes can contain a name or a path. Beyond the limit, the first one stands for all.
         let is_crowded = self.findings.len() >= FINDINGS_MAX;
         let known = self.findings.iter_mut().find(|known| {
@@ -217,9 +224,10 @@ impl ClusterHealth {
         });
         let databases = database.map(str::to_owned);
         match known {
+            Some(known) if problem.severity > known.problem.severity => known.problem = problem,
             Some(known) => known.databases.extend(databases),
             None => self.findings.push(Finding {
-                check: check.to_owned(),
+                check,
                 node: node.to_owned(),
                 problem,
                 databases: databases.into_iter().collect(),
@@ -228,11 +236,12 @@ impl ClusterHealth {
     }
 
     /// Records that a check or a promise lacks the evidence of a node.
-    pub fn add_pending(&mut self, check: &str, node: &str) {
+    pub fn add_pending(&mut self, check: impl Into<Topic>, node: &str) {
+        let check = check.into();
         let is_same = |known: &PendingCheck| known.check == check && known.node == node;
         if !self.pending.iter().any(is_same) {
             self.pending.push(PendingCheck {
-                check: check.to_owned(),
+                check,
                 node: node.to_owned(),
             });
         }

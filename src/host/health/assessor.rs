@@ -10,19 +10,21 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
+use super::findings::{add_evidence, compare_nodes};
 use super::fitness::Survey;
 use super::judge::{Intent, Judge};
 use crate::catalog::store::CatalogStore;
 use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use crate::groups::catalog_group::CatalogFounder;
+use crate::lifecycle::inventory::is_of_node;
 use crate::lifecycle::reporter::Reporter;
-use crate::maintenance::reviews::{Reviewer, differing_views};
-use crate::peers::messages::{Evidence, GetEvidence};
+use crate::maintenance::reviews::Reviewer;
+use crate::peers::messages::{DatabaseProblem, Evidence, GetEvidence};
 use crate::peers::nodes::{NodeList, Nodes};
 use mutants::Bug;
 use replica::Database;
-use runtime::checks::{Check, Problem, Severity};
-use runtime::health_report::{ClusterHealth, ScrubAges};
+use runtime::checks::Problem;
+use runtime::health_report::ClusterHealth;
 use runtime::promises::{Promise, Verdict};
 use runtime::timers::wait_for_multiple;
 use transport::GroupId;
@@ -67,9 +69,32 @@ impl Assessor {
             return Arc::clone(health);
         }
         let began_at = Instant::now();
-        let health = Arc::new(self.assess().await);
+        let health = Arc::new(self.assess(&[]).await);
         *latest = Some((began_at, Arc::clone(&health)));
         health
+    }
+
+    /// Like [`Self::health`], with the current checks, archive and mounts of an open database.
+    pub(crate) async fn health_of(&self, name: &str, database: &Database) -> ClusterHealth {
+        let own = database.monitor().health();
+        let findings = own
+            .findings
+            .into_iter()
+            .filter(|finding| !is_of_node(&finding.check));
+        let recent =
+            Vec::from_iter(findings.map(|finding| DatabaseProblem::new(name.to_owned(), finding)));
+        let health = if recent.is_empty() {
+            Arc::unwrap_or_clone(self.health().await)
+        } else {
+            let _turn = self.latest.lock().await;
+            self.assess(&recent).await
+        };
+        ClusterHealth {
+            archive: own.archive,
+            mounts: own.mounts,
+            write_wait: own.write_wait,
+            ..health
+        }
     }
 
     /// On the leader, logs when a promise breaks or holds again. Runs until the host closes.
@@ -94,7 +119,7 @@ impl Assessor {
         }
     }
 
-    async fn assess(&self) -> ClusterHealth {
+    async fn assess(&self, recent: &[DatabaseProblem]) -> ClusterHealth {
         let monitor = self.default.monitor();
         // The periodic poll notices when a silent node returns, so no request waits for one.
         let polling = monitor.poll_members(&|_, has_replied| has_replied != Some(false), TIMEOUT);
@@ -106,7 +131,16 @@ impl Assessor {
         let records = self.catalog.select(|record| !record.is_purged);
         let evidence = self.gather(&nodes, &unreachable).await;
         let has_catalog = self.default.group().catalog().is_some();
-        let checks = self.checks(&nodes, &evidence, has_catalog);
+        let mut checks = monitor.health();
+        add_evidence(&mut checks, &nodes, &evidence, recent);
+        if has_catalog {
+            compare_nodes(&mut checks, &nodes, &evidence, self.reviewer.is_split());
+        }
+        if mutants::is(Bug::DiskProblemIgnored) {
+            checks
+                .findings
+                .retain(|finding| !finding.check.name().starts_with("disk_"));
+        }
         let replicas = evidence.values().map(|node| node.report.replicas);
         let intent = Intent {
             size: self.default.group().intended_size(),
@@ -145,53 +179,6 @@ impl Assessor {
             judge.doubt(database);
         }
         judge.finish()
-    }
-
-    /// The failing and pending checks of all nodes and databases.
-    fn checks(
-        &self,
-        nodes: &NodeList,
-        evidence: &BTreeMap<String, Evidence>,
-        has_catalog: bool,
-    ) -> ClusterHealth {
-        let mut checks = self.default.monitor().health();
-        checks.verifications = evidence.values().find_map(|node| node.verifications);
-        for node in evidence.values() {
-            checks.loads.extend(node.loads.clone());
-            checks.downloads.extend(node.downloads.clone());
-        }
-        let scrubs = nodes.0.keys().map(|name| evidence.get(name)?.scrubs);
-        checks.scrubs = scrubs
-            .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
-            .flatten();
-        add_reports(&mut checks, evidence, has_catalog);
-        // With named databases, every voter uploads those that it leads.
-        for finding in checks.findings.iter_mut().filter(|_| has_catalog) {
-            if finding.check == Check::ArchiveConfig.name() {
-                finding.problem.severity = Severity::Critical;
-            }
-        }
-        let uploaders = evidence
-            .iter()
-            .filter(|(name, _)| has_catalog && nodes.0[*name].member.voter);
-        match differing_views(uploaders.map(|(name, node)| (name, &node.report))) {
-            Some([reader, writer]) if self.reviewer.is_split() => {
-                let problem = Problem::critical(
-                    format!("Node {reader} cannot see or decrypt what node {writer} archives."),
-                    "Let -archive lead to the same store on all nodes; a file:// URL needs a \
-                     shared file system. Give every node all keys in -archive-key.",
-                );
-                checks.add(Check::ArchiveConfig.name(), writer, None, problem);
-            }
-            Some([_, writer]) => checks.add_pending(Check::ArchiveConfig.name(), writer),
-            None => {}
-        }
-        if mutants::is(Bug::DiskProblemIgnored) {
-            checks
-                .findings
-                .retain(|finding| !finding.check.starts_with("disk_"));
-        }
-        checks
     }
 
     /// Brings the members and the records up to date. Returns the database for which that failed.
@@ -234,37 +221,6 @@ impl Assessor {
             "Start all voters, with -auto-restore if the cluster comes from an archive. If this \
              lasts after peers.json, run `wallaby database recover -all`.",
         )
-    }
-}
-
-/// Adds the failing checks of the named databases, and the flags in which the nodes differ.
-fn add_reports(health: &mut ClusterHealth, nodes: &BTreeMap<String, Evidence>, has_catalog: bool) {
-    let reports = || nodes.values().map(|node| &node.report);
-    for found in reports().flat_map(|report| &report.problems) {
-        let is_known =
-            found.check == Check::DiskHung.name() && health.fails(&found.check, &found.node);
-        if !is_known {
-            health.add(
-                &found.check,
-                &found.node,
-                Some(&found.database),
-                found.problem.clone(),
-            );
-        }
-    }
-    for (name, node) in nodes {
-        let own = &node.report;
-        let cause = if !own.has_users && reports().any(|other| other.has_users) {
-            format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")
-        } else if reports().any(|other| other.replicas > own.replicas) {
-            format!("Node {name} has a lower -database-replicas than another, which prevails.")
-        } else {
-            continue;
-        };
-        if has_catalog {
-            let problem = Problem::warning(cause, "Start all nodes with the same flag.");
-            health.add(Check::Flags.name(), name, None, problem);
-        }
     }
 }
 

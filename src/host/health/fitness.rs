@@ -7,7 +7,7 @@ use crate::peers::evidence::{Indexes, RECENT, ReplicaEvidence};
 use crate::peers::messages::Evidence;
 use crate::peers::nodes::NodeList;
 use mutants::Bug;
-use runtime::checks::{Check, Effect};
+use runtime::checks::Effect;
 use runtime::health_report::ClusterHealth;
 use runtime::promises::Verdict;
 use transport::GroupId;
@@ -91,7 +91,7 @@ impl<'a> Survey<'a> {
     ) -> Self {
         let mut impaired = BTreeMap::new();
         for pending in &checks.pending {
-            if Check::effect_of(&pending.check, None).is_some_and(Effect::impairs) {
+            if pending.check.effect(None).is_some_and(Effect::impairs) {
                 impaired.insert((&*pending.node, None), Standing::Unknown);
             }
         }

@@ -70,24 +70,23 @@ impl<'a> Judge<'a> {
             let cause = format!("Nodes {one} and {other} cannot reach each other.");
             let remedy = "Repair the network between their Raft addresses, which use UDP.";
             let problem = Problem::warning(cause, remedy);
-            judge
-                .health
-                .add(Check::Unreachable.name(), other, None, problem);
+            judge.health.add(Check::Unreachable, other, None, problem);
         }
         judge
     }
 
     fn weigh_checks(&mut self, checks: &ClusterHealth) {
         for PendingCheck { check, node } in &checks.pending {
-            if let Some(Effect::Breaks(promise)) = Check::effect_of(check, None) {
+            if let Some(Effect::Breaks(promise)) = check.effect(None) {
+                let check = check.name();
                 let reason = || format!("the check `{check}` has not run on node {node} yet");
                 self.health.promises[promise].lower(Verdict::Unknown, reason);
             }
         }
         for finding in &checks.findings {
-            let (check, node) = (&finding.check, &finding.node);
+            let (check, node) = (finding.check.name(), &finding.node);
             let reason = || {
-                if check == Check::Leader.name() {
+                if finding.check == Check::Leader {
                     format!("node {node} knows no leader that has a quorum")
                 } else {
                     format!("the check `{check}` fails on node {node}")
@@ -108,7 +107,7 @@ impl<'a> Judge<'a> {
         let own = self.own;
         let reason = || format!("node {own} is not up to date with its leader");
         self.lower_all(database, Verdict::Unknown, reason);
-        self.health.add_pending(Promise::Available.name(), own);
+        self.health.add_pending(Promise::Available, own);
     }
 
     /// A voter withholds its vote for its election timeout, which must fit into a failover.
@@ -122,8 +121,7 @@ impl<'a> Judge<'a> {
                 format!("The node waits for {timeout:?} before it replaces a lost leader."),
                 "Lower -raft-election-timeout to at most 12s.",
             );
-            self.health
-                .add(Promise::Redundant.name(), node, None, problem);
+            self.health.add(Promise::Redundant, node, None, problem);
         }
     }
 
@@ -146,14 +144,13 @@ impl<'a> Judge<'a> {
         if !votes || capacity == Capacity::NeedsFinalizing {
             return;
         }
-        if !self.health.fails(Check::DiskSpace.name(), node) {
+        if !self.health.fails(Check::DiskSpace, node) {
             let problem = Problem::warning(
                 format!("Backups are not affected, but {reason}."),
                 "Enlarge the volume, remove other files from it, or run VACUUM after deleting \
                  data. See: wallaby help limits",
             );
-            self.health
-                .add(Promise::Recoverable.name(), node, None, problem);
+            self.health.add(Promise::Recoverable, node, None, problem);
         }
         self.health.promises[Promise::Recoverable].lower(Verdict::Broken, || reason);
     }
@@ -330,7 +327,7 @@ impl<'a> Judge<'a> {
             let remedy = match standing {
                 Standing::Complete | Standing::Fragile | Standing::Down => continue,
                 Standing::Unknown | Standing::Suspect => {
-                    self.health.add_pending(Promise::Redundant.name(), node);
+                    self.health.add_pending(Promise::Redundant, node);
                     self.health
                         .mark_database(name, Promise::Redundant, Verdict::Unknown);
                     continue;
@@ -397,8 +394,7 @@ impl<'a> Judge<'a> {
         let reason = || "the archive has not confirmed its last commits".to_owned();
         self.lower(Promise::Recoverable, name, verdict, reason);
         if verdict == Verdict::Unknown {
-            self.health
-                .add_pending(Promise::Recoverable.name(), self.own);
+            self.health.add_pending(Promise::Recoverable, self.own);
         } else if verdict == Verdict::Broken {
             let cause = "Commits have not reached the archive in time. Losing all nodes now would \
                          lose them.";
@@ -430,8 +426,7 @@ impl<'a> Judge<'a> {
     }
 
     fn report(&mut self, promise: Promise, node: &str, database: &str, problem: Problem) {
-        self.health
-            .add(promise.name(), node, Some(database), problem);
+        self.health.add(promise, node, Some(database), problem);
     }
 
     pub(super) fn finish(mut self) -> ClusterHealth {

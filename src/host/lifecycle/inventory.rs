@@ -1,6 +1,6 @@
 //! The recent history, the failing checks and the last scrub of each replica, which outlast sleep.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,10 +11,11 @@ use super::machine::{Condition, State};
 use super::table::ReplicaView;
 use crate::catalog::store::CatalogStore;
 use crate::peers::evidence::{History, RECENT, ReplicaEvidence};
-use crate::peers::messages::{DatabaseProblem, Report};
+use crate::peers::messages::DatabaseProblem;
 use crate::record::GroupKey;
 use replica::Database;
-use runtime::checks::{Check, Problem};
+use runtime::checks::{Check, Problem, Topic};
+use runtime::health_report::{ClusterHealth, Finding};
 use transport::GroupId;
 
 /// What the status needs to know about the replicas of this node, besides their states.
@@ -34,10 +35,10 @@ struct Entries {
     confirmed_at: Option<Instant>,
     /// The replicas that are open or unsettled, or have just settled.
     histories: BTreeMap<GroupKey, History>,
-    /// The most severe failing check of each replica.
-    problems: BTreeMap<GroupKey, DatabaseProblem>,
+    /// The failing checks of each replica that has any.
+    problems: BTreeMap<GroupKey, Vec<Finding>>,
     /// Why and when the slot of each replica last failed.
-    failures: BTreeMap<GroupKey, (DatabaseProblem, Instant)>,
+    failures: BTreeMap<GroupKey, (Finding, Instant)>,
 }
 
 impl Entries {
@@ -73,6 +74,7 @@ impl Inventory {
     /// Records that the directories were compared with the catalog, which has resulted in `view`.
     pub(crate) fn record_scan(&self, view: &BTreeMap<GroupKey, ReplicaView>, has_caught_up: bool) {
         let mut entries = self.entries.lock();
+        self.prune_problems(&mut entries);
         entries.is_taken = true;
         entries.confirmed_at = has_caught_up.then(Instant::now);
         entries.prune_histories(view);
@@ -151,7 +153,7 @@ impl Inventory {
             format!("The replica is corrupt: {finding}."),
             "Keep the other nodes running, run `wallaby scrub`, and check the node's disk.",
         );
-        self.set_problem(key, Some(self.problem(key, Check::Corruption, problem)));
+        self.add_problem(key, Check::Corruption, problem);
     }
 
     /// Adds the times that were recorded before the node started.
@@ -190,13 +192,12 @@ impl Inventory {
             || entries.problems.contains_key(&key)
     }
 
-    /// Attributes a problem to this node's replica, without recording it.
-    pub(crate) fn problem(&self, key: GroupKey, check: Check, problem: Problem) -> DatabaseProblem {
-        DatabaseProblem {
-            database: self.catalog.describe(key.uuid),
+    fn finding(&self, check: Check, problem: Problem) -> Finding {
+        Finding {
+            check: check.into(),
             node: self.node.clone(),
-            check: check.name().to_owned(),
             problem,
+            databases: BTreeSet::new(),
         }
     }
 
@@ -204,51 +205,90 @@ impl Inventory {
         self.entries.lock().problems.contains_key(&key)
     }
 
-    pub(crate) fn failing_check(&self, key: GroupKey) -> Option<String> {
-        Some(self.entries.lock().problems.get(&key)?.check.clone())
+    /// Records a failing check of a closed replica, and returns whether the failure is new.
+    pub(crate) fn add_problem(&self, key: GroupKey, check: Check, problem: Problem) -> bool {
+        let problems = &mut self.entries.lock().problems;
+        let known = problems.entry(key).or_default();
+        let count = known.len();
+        known.retain(|known| known.check != check || known.node != self.node);
+        known.push(self.finding(check, problem));
+        known.len() > count
     }
 
-    /// Replaces or clears the problem of a replica, and returns the previous one.
-    pub(crate) fn set_problem(
-        &self,
-        key: GroupKey,
-        problem: Option<DatabaseProblem>,
-    ) -> Option<DatabaseProblem> {
+    /// Replaces the problems of an open replica, except those whose check has not run again yet.
+    pub(crate) fn record_checks(&self, key: GroupKey, health: ClusterHealth) {
         let problems = &mut self.entries.lock().problems;
-        match problem {
-            Some(problem) => problems.insert(key, problem),
-            None => problems.remove(&key),
+        let mut known = problems.remove(&key).unwrap_or_default();
+        known.retain(|old| {
+            health
+                .pending
+                .iter()
+                .any(|pending| pending.check == old.check)
+                && !health
+                    .findings
+                    .iter()
+                    .any(|new| new.check == old.check && new.node == old.node)
+        });
+        known.extend(health.findings);
+        known.retain(|finding| self.is_relevant(key, finding));
+        if !known.is_empty() {
+            problems.insert(key, known);
         }
+    }
+
+    fn is_relevant(&self, key: GroupKey, finding: &Finding) -> bool {
+        self.catalog.is_published(key) && !is_of_node(&finding.check)
+    }
+
+    fn prune_problems(&self, entries: &mut Entries) {
+        entries
+            .failures
+            .retain(|_, (_, at)| at.elapsed() < FAILURE_REPORT_TIME);
+        entries.problems.retain(|key, known| {
+            known.retain(|finding| self.is_relevant(*key, finding));
+            !known.is_empty()
+        });
     }
 
     /// Records the failure of a slot, which stays in the report even if the replica opens again.
     pub(crate) fn record_failure(&self, key: GroupKey, problem: Problem) {
-        let failure = (self.problem(key, Check::Service, problem), Instant::now());
+        let failure = (self.finding(Check::Service, problem), Instant::now());
         self.entries.lock().failures.insert(key, failure);
     }
 
-    /// A report in which only the fields that come from the inventory are set.
-    pub(crate) fn report(&self) -> Report {
+    pub(crate) fn problems(&self) -> Vec<DatabaseProblem> {
         let mut entries = self.entries.lock();
-        entries
+        self.prune_problems(&mut entries);
+        let failures = entries
             .failures
-            .retain(|_, (_, at)| at.elapsed() < FAILURE_REPORT_TIME);
-        entries
+            .iter()
+            .map(|(key, (finding, _))| (key, finding));
+        let checks = entries
             .problems
-            .retain(|key, _| self.catalog.is_published(*key));
-        let failures = entries.failures.values().map(|(problem, _)| problem);
-        let mut problems: Vec<_> = failures.chain(entries.problems.values()).collect();
-        // The limit must not hide a problem on which a quorum depends.
-        problems.sort_by_cached_key(|problem| problem.priority(&self.node));
-        Report {
-            has_inventory: entries.is_taken,
-            problems: problems.into_iter().take(PROBLEMS_MAX).cloned().collect(),
-            ..Report::default()
-        }
+            .iter()
+            .flat_map(|(key, all)| all.iter().map(move |finding| (key, finding)));
+        DatabaseProblem::compact(failures.chain(checks).map(|(key, finding)| {
+            DatabaseProblem::new(self.catalog.describe(key.uuid), finding.clone())
+        }))
     }
 }
 
+pub(crate) fn is_of_node(topic: &Topic) -> bool {
+    NODE_CHECKS.iter().any(|check| topic == check)
+}
+
+/// The checks that concern a whole node. The default database reports them, so named ones do not.
+const NODE_CHECKS: [Check; 9] = [
+    Check::ArchiveConfig,
+    Check::AutoBackupConfig,
+    Check::Clock,
+    Check::DiskSlow,
+    Check::Leader,
+    Check::Memory,
+    Check::Panic,
+    Check::ProtocolVersion,
+    Check::Unreachable,
+];
 /// How long a replica must stay open for a health check to confirm or clear its problem.
 pub(crate) const HEALTH_CHECK_WAIT: Duration = Duration::from_secs(3);
 const FAILURE_REPORT_TIME: Duration = Duration::from_secs(30);
-const PROBLEMS_MAX: usize = 100;

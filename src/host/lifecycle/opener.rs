@@ -164,8 +164,7 @@ impl Opener {
             Err(error) => {
                 let cause = format!("The replica cannot be opened: {error}.");
                 let problem = Problem::warning(cause, FAILURE_REMEDY);
-                let problem = inventory.problem(key, Check::Service, problem);
-                if inventory.set_problem(key, Some(problem)).is_none() {
+                if inventory.add_problem(key, Check::Service, problem) {
                     tracing::warn!(%error, "cannot open the replica");
                 }
                 Err(Condition::Suspect)

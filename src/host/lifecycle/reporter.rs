@@ -107,7 +107,10 @@ impl Reporter {
         // In this order, a scan or a repair that ends meanwhile cannot make a replica look settled.
         let has_current_inventory = self.inventory.is_current();
         let view = self.table.view();
-        let report = self.report_on(&view);
+        let report = Report {
+            problems: self.inventory.problems(),
+            ..self.report_on(&view)
+        };
         let mut replicas = self.inventory.evidence(&view);
         for (key, replica) in &view {
             if let Some((evidence, log)) = replicas.get_mut(&key.id).zip(replica.state.log()) {
@@ -200,7 +203,6 @@ impl Reporter {
             .filter(|(key, _)| key.uuid != DatabaseId::CATALOG);
         let states = named.map(|(_, replica)| &replica.state);
         let logs = states.clone().filter_map(State::log);
-        let inventory = self.inventory.report();
         let mut draining = self.draining.lock();
         draining.retain(|_, until| *until > Instant::now());
         Report {
@@ -220,7 +222,8 @@ impl Reporter {
             leaders: logs.filter(|log| log.usage().is_leader).count(),
             broken: broken.map(|(key, _)| key.id).collect(),
             draining: draining.keys().cloned().collect(),
-            ..inventory
+            has_inventory: self.inventory.is_taken(),
+            problems: Vec::new(),
         }
     }
 }

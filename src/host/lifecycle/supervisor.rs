@@ -12,11 +12,11 @@ use super::opener::{FAILURE_REMEDY, Opener};
 use super::table::ReplicaTable;
 use crate::catalog::store::CatalogStore;
 use crate::error::Result;
-use crate::peers::messages::{DatabaseProblem, Wake};
+use crate::peers::messages::Wake;
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
 use crate::statistics::NodeStatistics;
-use runtime::checks::{Check, Problem};
+use runtime::checks::Problem;
 use runtime::tasks::Tasks;
 use runtime::timers::Polling;
 
@@ -187,26 +187,15 @@ impl Supervisor {
         if !self.catalog.is_published(key) || !is_serving() {
             return;
         }
-        let health = database.monitor().health();
-        let own = self.nodes.own();
-        let is_of_node = |check: &str| NODE_CHECKS.iter().any(|known| known.name() == check);
+        let mut health = database.monitor().health();
         // The leader also needs the problems of its followers, to keep the group unsettled.
-        let findings = health.findings.into_iter().filter(|finding| {
-            !is_of_node(&finding.check) && (finding.node == *own || database.is_leader())
-        });
-        let problems = findings.map(|finding| DatabaseProblem {
-            database: self.catalog.describe(key.uuid),
-            node: finding.node,
-            check: finding.check,
-            problem: finding.problem,
-        });
-        let problem = problems.min_by_key(|problem| problem.priority(own));
-        let is_pending = self
-            .inventory
-            .failing_check(key)
-            .is_some_and(|check| health.pending.iter().any(|pending| pending.check == check));
-        if is_serving() && (problem.is_some() || !is_pending) {
-            self.inventory.set_problem(key, problem);
+        if !database.is_leader() {
+            health
+                .findings
+                .retain(|finding| finding.node == *self.nodes.own());
+        }
+        if is_serving() {
+            self.inventory.record_checks(key, health);
         }
     }
 
@@ -271,19 +260,6 @@ const ACTIVE_FOR: Duration = Duration::from_secs(6);
 const SWEEP_ROUNDS: u128 = 4;
 /// Writes wait for no more inspections than these.
 const INSPECTIONS_PER_YIELD: usize = 128;
-/// The checks that concern a whole node. The default database reports them, so named ones do not.
-const NODE_CHECKS: [Check; 9] = [
-    Check::ArchiveConfig,
-    Check::AutoBackupConfig,
-    Check::Clock,
-    Check::DiskSlow,
-    Check::Leader,
-    Check::Memory,
-    Check::Panic,
-    Check::ProtocolVersion,
-    Check::Unreachable,
-];
-
 /// How many fewer databases a node must lead to be given another. Reports are up to two seconds
 /// old, and in that time several nodes may choose the same successor.
 const LEADERS_MARGIN: usize = 4;

@@ -16,8 +16,8 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
-use runtime::checks::{Check, Effect, Problem, Severity};
-use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
+use runtime::checks::{Problem, Topic};
+use runtime::health_report::{Finding, LoadProgress, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
 
@@ -316,6 +316,7 @@ pub(crate) struct Report {
     pub(crate) broken: BTreeSet<GroupId>,
     /// The nodes that a client of this node is removing.
     pub(crate) draining: Vec<String>,
+    /// Set only within [`Evidence`].
     pub(crate) problems: Vec<DatabaseProblem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveView>,
@@ -356,29 +357,58 @@ pub(crate) struct Evidence {
 pub(crate) struct DatabaseProblem {
     /// The name of the database.
     pub(crate) database: String,
+    /// Other databases with such a problem, whose causes are left out of a long report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) others: Vec<String>,
     /// The name of the affected node.
     pub(crate) node: String,
-    /// The name of the check.
-    pub(crate) check: String,
+    pub(crate) check: Topic,
     /// Severity, cause and remedy.
     pub(crate) problem: Problem,
 }
 
 impl DatabaseProblem {
-    /// Orders the problems that the node `own` knows. Those on which a quorum depends come first,
-    /// and among them its own, so that every impaired replica is reported by some node. A mere
-    /// warning never hides a problem that breaks a promise.
-    pub(crate) fn priority(&self, own: &str) -> (bool, bool, bool, bool) {
-        let effect = Check::effect_of(&self.check, Some(self.problem.severity));
-        let is_warning = self.problem.severity == Severity::Warning;
-        (
-            !effect.is_some_and(Effect::impairs),
-            effect.is_none(),
-            self.node != own,
-            is_warning,
-        )
+    pub(crate) fn new(database: String, finding: Finding) -> Self {
+        Self {
+            database,
+            others: Vec::new(),
+            node: finding.node,
+            check: finding.check,
+            problem: finding.problem,
+        }
+    }
+
+    pub(crate) fn databases(&self) -> impl Iterator<Item = &str> {
+        std::iter::once(&self.database)
+            .chain(&self.others)
+            .map(String::as_str)
+    }
+
+    /// Whether both have the same effect on their databases.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.check == other.check
+            && self.node == other.node
+            && self.problem.severity == other.problem.severity
+    }
+
+    /// Shortens a long list without leaving out anything that the judge needs.
+    pub(crate) fn compact(problems: impl Iterator<Item = Self>) -> Vec<Self> {
+        let mut list: Vec<Self> = Vec::new();
+        for found in problems {
+            let is_long = list.len() >= CAUSES_MAX;
+            match list
+                .iter_mut()
+                .find(|known| is_long && known.is_like(&found))
+            {
+                Some(known) => known.others.push(found.database),
+                None => list.push(found),
+            }
+        }
+        list
     }
 }
+
+const CAUSES_MAX: usize = 100;
 
 pub(crate) fn encode(message: &impl Serialize) -> Bytes {
     // Only a time before 1970 cannot be encoded. The peer then rejects the empty message.
@@ -404,18 +434,24 @@ mod tests {
     }
 
     #[test]
-    fn warning_ranks_below_a_broken_promise() {
-        let priority = |check: Check| {
-            let problem = DatabaseProblem {
-                database: "acme".to_owned(),
-                node: "1".to_owned(),
-                check: check.name().to_owned(),
-                problem: Problem::warning("", ""),
-            };
-            problem.priority("1")
-        };
-        assert!(priority(Check::DiskSlow) < priority(Check::MountLease));
-        assert!(priority(Check::MountLease) < priority(Check::MountCommit));
+    fn long_report_names_every_database_with_its_severity() {
+        let problems = (0..1000).map(|number| DatabaseProblem {
+            database: number.to_string(),
+            others: Vec::new(),
+            node: "1".to_owned(),
+            check: "corruption".to_owned().into(),
+            problem: if number < 998 {
+                Problem::warning("", "")
+            } else {
+                Problem::critical("", "")
+            },
+        });
+        let list = DatabaseProblem::compact(problems);
+        assert_eq!(
+            list.iter().flat_map(DatabaseProblem::databases).count(),
+            1000
+        );
+        assert_eq!(Vec::from_iter(list[CAUSES_MAX].databases()), ["998", "999"]);
     }
 
     #[test]

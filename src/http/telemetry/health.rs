@@ -15,7 +15,7 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
-use runtime::checks::{Check, Severity};
+use runtime::checks::Severity;
 use runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
 use runtime::outcomes::RequestClass;
 use runtime::promises::{Promise, Verdict};
@@ -51,27 +51,15 @@ struct Labels {
 
 /// The health of the cluster, with the details of the server's database.
 pub(crate) async fn assess(server: &Server) -> Arc<ClusterHealth> {
-    let mut health = server.host.health().await;
-    if let Some(record) = &server.record {
-        let name = record.name.as_str();
-        let own = server.database.monitor().health();
-        let health = Arc::make_mut(&mut health);
-        for finding in own.findings {
-            let is_known = health.findings.iter().any(|known| {
-                (&known.check, &known.node) == (&finding.check, &finding.node)
-                    && (known.databases.is_empty() || known.databases.contains(name))
-            });
-            // The peers of a database that this request has woken may still be opening.
-            if !is_known && finding.check != Check::Unreachable.name() {
-                health.add(&finding.check, &finding.node, Some(name), finding.problem);
-            }
-        }
-        health.sort();
-        health.archive = own.archive;
-        health.mounts = own.mounts;
-        health.write_wait = own.write_wait;
-    }
-    health
+    let Some(record) = &server.record else {
+        return server.host.health().await;
+    };
+    let databases = server.host.databases();
+    Arc::new(
+        databases
+            .health_of(record.name.as_str(), &server.database)
+            .await,
+    )
 }
 
 /// The health of one named database, in a word.
@@ -169,7 +157,7 @@ pub(crate) fn register(registry: &mut Registry, health: &ClusterHealth) {
     let problems = Family::<Labels, Gauge>::default();
     for finding in &health.findings {
         let labels = Labels {
-            check: finding.check.clone(),
+            check: finding.check.name().to_owned(),
             member: finding.node.clone(),
             severity: finding.problem.severity.name(),
         };

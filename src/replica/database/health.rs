@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::status::Monitor;
-use crate::health::add;
 use crate::slot::state::UsedReplica;
 use runtime::checks::{Check, Problem};
 use runtime::health_report::ClusterHealth;
@@ -66,7 +65,7 @@ impl Monitor<'_> {
                 }
                 let mut health = ClusterHealth::default();
                 for (check, problem) in problems {
-                    add(&mut health, check, name, problem);
+                    health.add(check, name, None, problem);
                 }
                 health
             }

@@ -132,15 +132,19 @@ impl HealthMonitor {
         ];
         let mut problems = self.health.reported.evaluate();
         for (check, problem) in derived.into_iter().chain(self.check_mounts()) {
-            if let Some(problem) = problem {
-                problems.entry(check).or_insert(problem);
+            // A mere warning must not hide a problem that has an effect on a promise.
+            let has_effect = |problem: &Problem| check.effect(Some(problem.severity)).is_some();
+            if let Some(problem) = problem
+                && problems.get(&check).map(has_effect) < Some(has_effect(&problem))
+            {
+                problems.insert(check, problem);
             }
         }
         let pending = |on_leader| {
             let checks = background_checks(&self.options, on_leader).filter(|check| {
                 !problems.contains_key(check) && self.health.reported.is_pending(*check, on_leader)
             });
-            checks.map(|check| check.name().to_owned()).collect()
+            checks.map(Into::into).collect()
         };
         HealthReport {
             pending: pending(false),
@@ -149,7 +153,7 @@ impl HealthMonitor {
             slow_writes: self.active_requests.slow_writes(),
             problems: problems
                 .into_iter()
-                .map(|(check, problem)| (check.name().to_owned(), problem))
+                .map(|(check, problem)| (check.into(), problem))
                 .collect(),
             backups: self.options.backups.clone(),
             archive,

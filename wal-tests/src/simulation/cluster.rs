@@ -415,7 +415,7 @@ impl Cluster {
             health
                 .findings
                 .iter()
-                .all(|it| IGNORED_CHECKS.contains(&&*it.check))
+                .all(|it| IGNORED_CHECKS.contains(&it.check.name()))
         })
     }
 

@@ -25,7 +25,7 @@ pub(super) async fn ask(cluster: &Cluster, random: &mut Random) -> Result<(), St
     let mut health = Arc::unwrap_or_clone(health.ok_or("no response")?);
     health
         .findings
-        .retain(|finding| !IGNORED_CHECKS.contains(&&*finding.check));
+        .retain(|finding| !IGNORED_CHECKS.contains(&finding.check.name()));
     health
         .is_healthy()
         .then_some(())

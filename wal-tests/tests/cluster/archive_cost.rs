@@ -43,7 +43,7 @@ fn start_archiver(cluster: &InProcessCluster, node: usize, store: Store) {
 
 fn failing_checks(cluster: &InProcessCluster, node: usize) -> Vec<String> {
     let findings = cluster.node(node).monitor().health().findings.into_iter();
-    findings.map(|finding| finding.check).collect()
+    findings.map(|finding| finding.check.into()).collect()
 }
 
 /// The intervals still grow after the `WAL_IDLE_SECONDS` that are measured, so the result is an

@@ -56,7 +56,7 @@ fn problem(
         .health()
         .findings
         .into_iter();
-    let found = findings.find(|it| it.check == check.name() && it.node == name);
+    let found = findings.find(|it| it.check.name() == check.name() && it.node == name);
     found.map(|finding| finding.problem)
 }
 

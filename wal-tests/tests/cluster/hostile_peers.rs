@@ -387,7 +387,7 @@ fn incompatible_peer_fails_a_health_check() {
         let (mut cluster, leader, _) = start();
         let finding = |cluster: &InProcessCluster| {
             let mut findings = cluster.node(leader).monitor().health().findings.into_iter();
-            findings.find(|finding| finding.check == "protocol_version")
+            findings.find(|finding| finding.check.name() == "protocol_version")
         };
         assert!(finding(&cluster).is_none());
         // A new cluster excludes 0.4.0.

@@ -71,7 +71,7 @@ fn wait_reported(cluster: &InProcessCluster, check: &str, nodes: &[usize]) {
                 .findings
                 .into_iter();
             let mut slow: Vec<_> = findings
-                .filter(|it| it.check == check)
+                .filter(|it| it.check.name() == check)
                 .map(|it| it.node)
                 .collect();
             slow.sort();
@@ -173,7 +173,9 @@ fn idle_disk_is_reported_when_slow_or_hung() {
         // The time is simulated, so the bounds on the age of the evidence are exact.
         let is_reported = || {
             let findings = cluster.node(follower).monitor().health().findings;
-            findings.iter().any(|it| it.check.starts_with("disk_"))
+            findings
+                .iter()
+                .any(|it| it.check.name().starts_with("disk_"))
         };
         for delay_ms in [1900, 4900] {
             let speed = DiskSpeed::Delayed(Duration::from_millis(delay_ms));
@@ -281,7 +283,9 @@ fn disk_that_is_busy_with_a_large_transaction_causes_no_election() {
         assert!(!pending.is_finished());
         let findings = cluster.node(leader).monitor().health().findings;
         assert!(
-            findings.iter().any(|finding| finding.check == "disk_hung"),
+            findings
+                .iter()
+                .any(|finding| finding.check.name() == "disk_hung"),
             "{findings:?}"
         );
         cluster.set_disk_speed(leader, DiskSpeed::Fast);
@@ -439,7 +443,7 @@ fn long_commit_fails_write_wait_only_without_progress() {
             sleep(Duration::from_secs(1));
             let findings = cluster.node(leader).monitor().health().findings;
             assert!(
-                findings.iter().all(|it| it.check == "disk_slow"),
+                findings.iter().all(|it| it.check.name() == "disk_slow"),
                 "{findings:?}"
             );
         }
@@ -449,7 +453,7 @@ fn long_commit_fails_write_wait_only_without_progress() {
         sleep(Duration::from_secs(12));
         let findings = cluster.node(leader).monitor().health().findings;
         assert!(
-            findings.iter().any(|it| it.check == "write_wait"),
+            findings.iter().any(|it| it.check.name() == "write_wait"),
             "{findings:?}"
         );
         delay(&cluster, leader, &[1; 3]);

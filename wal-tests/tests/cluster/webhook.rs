@@ -49,7 +49,8 @@ fn insert(cluster: &InProcessCluster, id: u64) {
 fn problem(cluster: &InProcessCluster, node: usize) -> Option<Problem> {
     let name = cluster.status(node).name;
     let mut findings = cluster.node(node).monitor().health().findings.into_iter();
-    let found = findings.find(|it| it.check == Check::ChangeDelivery.name() && it.node == name);
+    let found =
+        findings.find(|it| it.check.name() == Check::ChangeDelivery.name() && it.node == name);
     found.map(|finding| finding.problem)
 }
 

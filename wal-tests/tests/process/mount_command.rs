@@ -6,6 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases;
 use wal_tests::mount::{Mount, wait};
 use wal_tests::process::{self, Process, Signal};
 use wal_tests::sqlite_shell::SqliteShell;
@@ -341,6 +342,22 @@ fn command_outlasts_a_stalled_disk_but_not_a_failing_one() {
     assert!(!is_running(&a));
     cluster.wait_problem(0, "mount_lease", &["standby a could not take over"]);
     assert_rows(&mut cluster, "a,b");
+}
+
+#[test]
+fn named_database_reports_all_of_its_problems() {
+    let Some(mut cluster) = cluster(1) else {
+        return;
+    };
+    let address = cluster.address(0).to_owned();
+    databases::create(&address, "acme");
+    databases::execute(&address, "acme", "CREATE TABLE t(v, w REFERENCES missing)");
+    let mut mount = Mount::prepare(&cluster.addresses(), &["-database=acme"], &["false"]);
+    mount.spawn();
+    assert!(!mount.wait_end().success());
+    cluster.wait_problem(0, "mount_lease", &["acme"]);
+    cluster.wait_problem(0, "dangling_keys", &["acme"]);
+    cluster.wait_problem(0, "mount_lease", &["acme"]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::peers::messages::Evidence;
 use crate::peers::nodes::Node;
 use crate::record::Source;
 use Change::*;
-use runtime::checks::Severity;
+use runtime::checks::{Severity, Topic};
 use runtime::status::MemberStatus;
 
 /// A deviation from a healthy cluster. A leading number is the name and the Raft ID of a node.
@@ -30,6 +30,7 @@ enum Change {
     Warning(u64, Check),
     CriticalIn(u64, Check, &'static str),
     NotRun(u64, Check),
+    NewerCheck(u64),
     /// No node has evidence of the group, because it is settled.
     Asleep,
     NoEntry(u64),
@@ -121,6 +122,8 @@ fn checks_impair_replicas_or_break_promises() {
     assert_table(3, NAMED, &[
         (&[Warning(3, Check::DiskSpace)], "yes yes yes [123]"),
         (&[Critical(3, Check::DiskSpace)], "yes no yes [3]"),
+        (&[Warning(3, Check::DiskSpace), Critical(3, Check::DiskSpace)], "yes no yes [3]"),
+        (&[NewerCheck(3)], "yes no yes [3]"),
         (&[NotRun(3, Check::DiskSpace)], THIRD_IS_UNKNOWN),
         (&[CriticalIn(3, Check::Service, "acme")], "yes no yes [3]"),
         (&[CriticalIn(3, Check::Service, "other")], "yes yes yes [123]"),
@@ -281,9 +284,8 @@ impl Cluster {
         self.node(id).replicas.entry(group).or_default()
     }
 
-    fn fail(&mut self, id: u64, check: Check, database: Option<&str>, problem: Problem) {
-        self.checks
-            .add(check.name(), &id.to_string(), database, problem);
+    fn fail(&mut self, id: u64, check: impl Into<Topic>, database: Option<&str>, problem: Problem) {
+        self.checks.add(check, &id.to_string(), database, problem);
     }
 
     fn apply(&mut self, change: Change) {
@@ -311,7 +313,8 @@ impl Cluster {
             CriticalIn(id, check, name) => {
                 self.fail(id, check, Some(name), Problem::critical("", ""));
             }
-            NotRun(id, check) => self.checks.add_pending(check.name(), &id.to_string()),
+            NewerCheck(id) => self.fail(id, "new".to_owned(), None, Problem::critical("", "")),
+            NotRun(id, check) => self.checks.add_pending(check, &id.to_string()),
             Asleep => all.for_each(|id| self.apply(NoEntry(id))),
             NoEntry(id) => drop(self.node(id).replicas.remove(&group)),
             Corrupt(id) => self.node(id).report.broken.extend([group]),
@@ -377,10 +380,10 @@ impl Cluster {
                 Severity::Warning => "",
                 Severity::Critical => "!",
             };
-            words.push(format!("{}:{}{mark}", finding.check, finding.node));
+            words.push(format!("{}:{}{mark}", finding.check.name(), finding.node));
         }
         for PendingCheck { check, node } in &health.pending[self.checks.pending.len()..] {
-            words.push(format!("{check}:{node}?"));
+            words.push(format!("{}:{node}?", check.name()));
         }
         words.join(" ")
     }
