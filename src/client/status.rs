@@ -1,10 +1,12 @@
 //! `wallaby status`: shows the promises, the problems with their remedies, and the members.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use indicatif::HumanDuration;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
 
@@ -103,11 +105,48 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     verdict
 }
 
+/// What the node has concluded. The client prints this, and judges nothing itself.
+#[derive(Deserialize)]
+struct Verdicts {
+    status: Overall,
+    promises: BTreeMap<String, Verdict>,
+    stop: BTreeMap<String, StopVerdict>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Overall {
+    Ok,
+    Pending,
+    #[serde(other)]
+    Failing,
+}
+
+#[derive(Clone, Copy, Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum Verdict {
+    Yes,
+    /// The cluster is configured without redundancy.
+    None,
+    No,
+    #[serde(other)]
+    Unknown,
+}
+
+/// Whether every database keeps its quorum without one node.
+#[derive(Deserialize)]
+struct StopVerdict {
+    redundant: Verdict,
+    reason: String,
+}
+
 /// The members of a cluster and its health, as one node reports them.
 pub(crate) struct Status {
     /// The named database that the members, sizes, mounts and recovery window belong to.
     database: Option<String>,
     members: Vec<Value>,
+    /// `None` if the credentials do not allow seeing the health.
+    verdicts: Option<Verdicts>,
     health: Value,
     changes: Value,
     mounts: Value,
@@ -116,12 +155,18 @@ pub(crate) struct Status {
 }
 
 impl Status {
-    /// Fetches the status, and does so again if an election has ended meanwhile. The probe of a
-    /// dead leader takes about as long as that election.
+    /// Fetches the status, and does so again if the members are out of date. The probe of a dead
+    /// leader takes about as long as the election of its successor.
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
         let status = Self::fetch_once(cluster)?;
-        let has_leader = status.leader().is_some_and(|it| it["reachable"] == true);
-        if !has_leader && status.health["promises"]["available"] == "yes" {
+        let is_reachable = |member: &Value| member["reachable"] == true;
+        let available = status
+            .verdicts
+            .as_ref()
+            .and_then(|verdicts| verdicts.promises.get("available"));
+        if (available == Some(&Verdict::Yes) && !status.leader().is_some_and(is_reachable))
+            || (status.verdict(None).is_ok() && !status.members.iter().all(is_reachable))
+        {
             return Self::fetch_once(cluster);
         }
         Ok(status)
@@ -137,6 +182,7 @@ impl Status {
         Ok(Self {
             database,
             members,
+            verdicts: Verdicts::deserialize(&status["health"]).ok(),
             health: status["health"].take(),
             changes: status["changes"].take(),
             mounts: status["mounts"].take(),
@@ -157,23 +203,22 @@ impl Status {
 
     /// The outcome of the command, for the cluster or for stopping one node.
     fn verdict(&self, stop: Option<&str>) -> Result<(), ClientError> {
-        let status = self.health["status"].as_str();
-        let of_cluster = match status.ok_or(ClientError::HealthHidden)? {
-            "ok" if self.health["promises"].is_object() && self.agrees_with_tables() => Ok(()),
-            "ok" | "pending" if self.problems().is_empty() => Err(ClientError::HealthPending),
-            _ => Err(ClientError::Unhealthy),
-        };
+        let verdicts = self.verdicts.as_ref().ok_or(ClientError::HealthHidden)?;
         let Some(node) = stop else {
-            return of_cluster;
+            return match verdicts.status {
+                Overall::Ok => Ok(()),
+                Overall::Pending => Err(ClientError::HealthPending),
+                Overall::Failing => Err(ClientError::Unhealthy),
+            };
         };
         // Without a leader, the node that responds may not know the members.
         if self.leader().is_some() && !self.members.iter().any(|member| member["id"] == node) {
             return Err(ClientError::UnknownMember(node.to_owned()));
         }
-        match self.health["stop"][node]["redundant"].as_str() {
-            Some("yes" | "none") => Ok(()),
-            Some("no") => Err(ClientError::NodeNeeded(node.to_owned())),
-            _ => Err(ClientError::HealthPending),
+        match verdicts.stop.get(node).map(|stop| stop.redundant) {
+            Some(Verdict::Yes | Verdict::None) => Ok(()),
+            Some(Verdict::No) => Err(ClientError::NodeNeeded(node.to_owned())),
+            Some(Verdict::Unknown) | None => Err(ClientError::HealthPending),
         }
     }
 
@@ -207,7 +252,7 @@ impl Status {
         lines.extend(items(&health["notes"]).iter().map(text));
         lines.extend(loads(health));
         let mut sections = vec![lines.join("\n")];
-        sections.extend(self.problems());
+        sections.extend(items(&health["problems"]).iter().map(problem));
         let pending = items(&health["pending"])
             .iter()
             .map(|pending| format!("pending: {}", subject(pending)));
@@ -216,22 +261,18 @@ impl Status {
         sections
     }
 
-    fn problems(&self) -> Vec<String> {
-        items(&self.health["problems"])
-            .iter()
-            .map(problem)
-            .collect()
-    }
-
     fn render_stop(&self, node: &str, is_safe: bool) -> String {
-        let stop = &self.health["stop"][node];
-        let reason = stop["reason"].as_str().map(|reason| format!(": {reason}"));
+        let stop = self
+            .verdicts
+            .as_ref()
+            .and_then(|verdicts| verdicts.stop.get(node));
+        let reason = stop.map(|stop| format!(": {}", stop.reason));
         let reason = reason.unwrap_or_default();
         let node = node_name("Node", node);
         let mut sections = self.assessment();
         sections.push(if !is_safe {
             format!("{node} cannot be stopped now{reason}.")
-        } else if stop["redundant"] == "yes" {
+        } else if stop.is_some_and(|stop| stop.redundant == Verdict::Yes) {
             format!("{node} can be stopped or wiped now{reason}.")
         } else {
             format!("warning: {node} can be stopped, but must return with its data{reason}.")
@@ -265,15 +306,6 @@ impl Status {
             sections.push("The cluster is healthy: all checks pass.".to_owned());
         }
         sections.join("\n\n")
-    }
-
-    /// The members are fetched a moment earlier, and the verdict must not contradict their table.
-    fn agrees_with_tables(&self) -> bool {
-        let leader = self.leader();
-        let is_sound = |member: &Value| {
-            member["reachable"] == true && leader.is_some_and(|leader| !differs(leader, member))
-        };
-        self.problems().is_empty() && self.members.iter().all(is_sound)
     }
 
     /// The rate and the time left of the snapshot that a member is receiving.
@@ -574,18 +606,9 @@ mod tests {
 
     #[test]
     fn report_without_promises_is_not_healthy() {
-        let mut status = Status {
-            database: None,
-            members: vec![json!({"id": "1", "leader": true, "reachable": true})],
-            health: json!({"status": "ok"}),
-            changes: Value::Null,
-            mounts: Value::Null,
-            databases: Value::Null,
-            sizes: Value::Null,
-        };
-        assert!(status.verdict(None).is_err());
-        assert!(status.verdict(Some("1")).is_err());
-        status.health["promises"] = json!({"available": "yes"});
-        assert!(status.verdict(None).is_ok());
+        let mut health = json!({"status": "ok", "stop": {}});
+        assert!(Verdicts::deserialize(&health).is_err());
+        health["promises"] = json!({"available": "yes"});
+        assert!(Verdicts::deserialize(&health).is_ok());
     }
 }
