@@ -121,7 +121,13 @@ impl Catalog {
             || record.is_some_and(|record| record.lists_replica(key.id, node))
     }
 
-    /// How logs and health reports refer to a database.
+    /// How health reports refer to a database.
+    pub(crate) fn label(&self, uuid: DatabaseId) -> String {
+        self.by_uuid(uuid)
+            .map_or_else(|| self.describe(uuid), |record| record.label())
+    }
+
+    /// How logs and errors refer to a database.
     pub(crate) fn describe(&self, uuid: DatabaseId) -> String {
         match self.by_uuid(uuid) {
             Some(record) => record.name.to_string(),

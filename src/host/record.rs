@@ -286,6 +286,15 @@ impl DatabaseRecord {
         }
     }
 
+    /// The name in health reports. A deleted database may share its name with a live one.
+    pub(crate) fn label(&self) -> String {
+        format!(
+            "{}{}",
+            self.name,
+            self.deleted_at.map_or("", |_| " (deleted)")
+        )
+    }
+
     /// The database's current group, or `None` while the database waits for a new one.
     pub(crate) fn key(&self) -> Option<GroupKey> {
         let id = self.group.filter(|_| self.source.is_none())?;

@@ -180,9 +180,7 @@ impl<'a> Judge<'a> {
 
     pub(super) fn judge_record(&mut self, record: &DatabaseRecord, now: SystemTime) {
         let is_deleted = record.deleted_at.is_some();
-        // A deleted database may share its name with a live one.
-        let label = is_deleted.then(|| format!("{} (deleted)", record.name));
-        let name = label.as_deref().unwrap_or(record.name.as_str());
+        let name = &record.label();
         let Some(key) = record.key() else {
             return self.judge_unfounded(record);
         };

@@ -14,7 +14,7 @@ use crate::peers::evidence::{History, RECENT, ReplicaEvidence};
 use crate::peers::messages::DatabaseProblem;
 use crate::record::GroupKey;
 use replica::Database;
-use runtime::checks::{Check, Problem, Topic};
+use runtime::checks::{Check, Effect, Problem, Topic};
 use runtime::health_report::{ClusterHealth, Finding};
 use transport::GroupId;
 
@@ -236,8 +236,15 @@ impl Inventory {
         }
     }
 
+    /// A deleted database serves no client. Only its replicas must survive the retention.
     fn is_relevant(&self, key: GroupKey, finding: &Finding) -> bool {
-        self.catalog.is_published(key) && !is_of_node(&finding.check)
+        let is_deleted = self
+            .catalog
+            .by_uuid(key.uuid)
+            .is_some_and(|record| record.deleted_at.is_some());
+        self.catalog.is_published(key)
+            && !is_of_node(&finding.check)
+            && (!is_deleted || finding.check.effect(None).is_some_and(Effect::impairs))
     }
 
     fn prune_problems(&self, entries: &mut Entries) {
@@ -268,7 +275,7 @@ impl Inventory {
             .iter()
             .flat_map(|(key, all)| all.iter().map(move |finding| (key, finding)));
         DatabaseProblem::compact(failures.chain(checks).map(|(key, finding)| {
-            DatabaseProblem::new(self.catalog.describe(key.uuid), finding.clone())
+            DatabaseProblem::new(self.catalog.label(key.uuid), finding.clone())
         }))
     }
 }

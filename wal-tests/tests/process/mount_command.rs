@@ -345,7 +345,7 @@ fn command_outlasts_a_stalled_disk_but_not_a_failing_one() {
 }
 
 #[test]
-fn named_database_reports_all_of_its_problems() {
+fn named_database_reports_all_of_its_problems_until_it_is_deleted() {
     let Some(mut cluster) = cluster(1) else {
         return;
     };
@@ -358,6 +358,9 @@ fn named_database_reports_all_of_its_problems() {
     cluster.wait_problem(0, "mount_lease", &["acme"]);
     cluster.wait_problem(0, "dangling_keys", &["acme"]);
     cluster.wait_problem(0, "mount_lease", &["acme"]);
+    databases::delete(&address, "acme");
+    let status = process::run(&["status", "-host", &address, "-wait-seconds=30"]);
+    assert!(status.status.success(), "{status:?}");
 }
 
 #[test]
