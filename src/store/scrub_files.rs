@@ -87,6 +87,17 @@ pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, E
     let record = CheckpointRecord::verify(dir)?;
     settings::verify(dir)?;
     reply_cache::verify(dir)?;
+    let file = dir.join(pages::StartLock::FILE_NAME);
+    let metadata = file
+        .metadata()
+        .map_err(Error::io(format!("read {}", file.display())))?;
+    if record.is_closed && metadata.len() < record.stamp.bytes {
+        return Err(Error::Corrupt {
+            what: "it is truncated".to_owned(),
+            file,
+            advice: "the other replicas repair it",
+        });
+    }
     let segments = dir.join("log").read_dir().into_iter().flatten().flatten();
     let sizes = segments.filter_map(|segment| Some(segment.metadata().ok()?.len()));
     if !record.is_closed || sizes.sum::<u64>() > CLOSED_BYTES_MAX {

@@ -31,7 +31,9 @@ pub(crate) struct Inventory {
 struct Entries {
     /// Whether the directories have been compared with the catalog since the node started.
     is_taken: bool,
-    /// When they were last compared with a catalog that had caught up with a leader.
+    /// Whether the files of the sleeping replicas have been read since then.
+    is_examined: bool,
+    /// When the directories were last compared with a catalog that had caught up with a leader.
     confirmed_at: Option<Instant>,
     /// The replicas that are open or unsettled, or have just settled.
     histories: BTreeMap<GroupKey, History>,
@@ -80,9 +82,14 @@ impl Inventory {
         entries.prune_histories(view);
     }
 
+    pub(crate) fn mark_examined(&self) {
+        self.entries.lock().is_examined = true;
+    }
+
+    /// Whether a replica against which nothing is known can be taken to be clean.
     pub(crate) fn is_current(&self) -> bool {
-        let confirmed_at = self.entries.lock().confirmed_at;
-        confirmed_at.is_some_and(|at| at.elapsed() < RECENT)
+        let entries = self.entries.lock();
+        entries.is_examined && entries.confirmed_at.is_some_and(|at| at.elapsed() < RECENT)
     }
 
     /// Records that a replica has opened, which was in `condition` until then.

@@ -186,11 +186,17 @@ impl LocalScrub {
         })
         .await;
         if self.default.config().scrub_rate == 0 {
-            return;
+            return self.inventory.mark_examined();
         }
+        // A copy that still replays its log does not list every replica.
+        while self.catalog.refresh().await.is_err() {
+            sleep(PAUSE_MAX / 10).await;
+        }
+        // The cluster is not known to be redundant meanwhile, so these reads are not paced.
         for (key, _) in self.groups() {
-            paced(self.verify_asleep(key, Depth::SmallFiles)).await;
+            self.verify_asleep(key, Depth::SmallFiles).await;
         }
+        self.inventory.mark_examined();
         loop {
             for (key, created_at) in self.groups() {
                 let last = self.inventory.scrubbed_at(key).unwrap_or(created_at);

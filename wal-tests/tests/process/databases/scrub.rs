@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -375,11 +376,50 @@ fn started_node_checks_small_files_and_overdue_replicas() {
     fs::write(overdue.join("scrubbed"), "1000000000").unwrap();
     // The pages return only if the node has noticed a reason to look at them.
     for dir in [small, overdue] {
-        truncate(&dir.join("db.sqlite"));
+        let mut pages = fs::read(dir.join("db.sqlite")).unwrap();
+        pages[520..].fill(0);
+        fs::write(dir.join("db.sqlite"), pages).unwrap();
     }
     restart(&mut cluster, &[1]);
     wait_stored(&mut cluster, 1, &records[0], "small");
     wait_stored(&mut cluster, 1, &records[1], "overdue");
+}
+
+#[test]
+fn no_node_may_stop_before_a_started_one_has_examined_its_replicas() {
+    let mut cluster = start(3);
+    let names = ["slow", "lost"];
+    let records = names.map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &names);
+    wait_at_rest(&mut cluster, &records);
+    cluster.stop(1);
+    let [slow, lost] = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
+    remove(&lost.join("db.sqlite"));
+    // The examination lasts until this pipe gets a writer.
+    let pipe = slow.join("identity");
+    remove(&pipe);
+    assert!(
+        Command::new("mkfifo")
+            .arg(&pipe)
+            .status()
+            .unwrap()
+            .success()
+    );
+    restart(&mut cluster, &[1]);
+    let may_stop = |wait| {
+        run(&["status", "-host", cluster.address(0), "-stop=node3", wait])
+            .status
+            .success()
+    };
+    assert!(!may_stop("-wait-seconds=3"));
+    let writer = File::options().write(true).open(&pipe).unwrap();
+    remove(&pipe);
+    drop(writer);
+    assert!(may_stop("-wait-seconds=60"));
+    cluster.kill(2);
+    for name in names {
+        wait_rows(&mut cluster, 1, name, &[name]);
+    }
 }
 
 #[test]
