@@ -293,8 +293,8 @@ impl CatalogStore {
         }
     }
 
-    pub(crate) async fn remove(&self, uuid: DatabaseId) -> Result<()> {
-        Tables(&self.replica().await?).remove(uuid).await?;
+    pub(crate) async fn remove(&self, record: &DatabaseRecord) -> Result<()> {
+        Tables(&self.replica().await?).remove(record).await?;
         self.refresh().await
     }
 }

@@ -14,6 +14,7 @@ use runtime::blocking::blocking;
 use runtime::requests::{Level, RequestError, SqlRequest};
 use sql::{Parameter, RequestKind, RqliteProgram};
 use sql::{Statement, StatementResult, Value};
+use transport::GroupId;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS catalog(version INTEGER NOT NULL, token_secret BLOB NOT NULL);
@@ -173,9 +174,36 @@ impl Tables<'_> {
         Ok(!stored.is_empty())
     }
 
-    pub(crate) async fn remove(self, uuid: DatabaseId) -> Result<()> {
-        let delete = statement("DELETE FROM databases WHERE uuid = ?", [text(&uuid)]);
+    /// Removes a purged record. Its remaining tombstones are those of former members, and stay for
+    /// the case that one joins again.
+    pub(crate) async fn remove(self, record: &DatabaseRecord) -> Result<()> {
+        for tombstone in &record.tombstones {
+            let create = statement(
+                "CREATE TABLE IF NOT EXISTS purged(id TEXT PRIMARY KEY, uuid TEXT)",
+                [],
+            );
+            let key = [text(&tombstone.group), text(&record.uuid)];
+            self.run(
+                RequestKind::Execute,
+                [create, statement("REPLACE INTO purged VALUES(?, ?)", key)],
+            )
+            .await?;
+        }
+        let delete = statement("DELETE FROM databases WHERE uuid = ?", [text(&record.uuid)]);
         self.run(RequestKind::Execute, [delete]).await.map(drop)
+    }
+
+    /// The database of a group that was purged while a former member had a replica.
+    pub(crate) async fn purged(self, group: GroupId) -> Result<Option<DatabaseId>> {
+        if self
+            .integer("SELECT 1 FROM sqlite_schema WHERE name = 'purged'")
+            .await?
+            .is_none()
+        {
+            return Ok(None);
+        }
+        let query = statement("SELECT uuid FROM purged WHERE id = ?", [text(&group)]);
+        Ok(self.select_uuids(query).await?.pop_first())
     }
 
     /// Reads the records after `version` from this node's copy.
@@ -207,8 +235,12 @@ impl Tables<'_> {
 
     /// Reads the IDs of all databases from this node's copy.
     pub(crate) async fn uuids(self) -> Result<BTreeSet<DatabaseId>> {
-        let all = statement("SELECT uuid FROM databases", []);
-        let [rows] = self.run(RequestKind::Query, [all]).await?;
+        self.select_uuids(statement("SELECT uuid FROM databases", []))
+            .await
+    }
+
+    async fn select_uuids(self, query: Statement) -> Result<BTreeSet<DatabaseId>> {
+        let [rows] = self.run(RequestKind::Query, [query]).await?;
         let uuids = rows.iter().flatten().map(|value| match value {
             Value::Text(uuid) => str::from_utf8(uuid).ok()?.parse().ok(),
             _ => None,

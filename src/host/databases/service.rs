@@ -31,7 +31,7 @@ use crate::lifecycle::sleep::Sleep;
 use crate::lifecycle::supervisor::Supervisor;
 use crate::lifecycle::table::ReplicaTable;
 use crate::maintenance::local_scrub::LocalScrub;
-use crate::maintenance::removal::{empty_trash, remove_tombstoned};
+use crate::maintenance::removal::{empty_trash, remove_purged, remove_tombstoned};
 use crate::maintenance::reviews::Reviewer;
 use crate::maintenance::scrub::ClusterScrub;
 use crate::peers::messages::{
@@ -254,6 +254,9 @@ impl Databases {
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());
             tasks.spawn("empty the trash", empty_trash(directory.clone()));
+            let purging =
+                remove_purged(Arc::clone(&catalog), Arc::clone(&opener), directory.clone());
+            tasks.spawn("remove purged replicas", purging);
             let removing = remove_tombstoned(Arc::clone(&catalog), opener, nodes.own().clone());
             tasks.spawn("remove replicas", removing);
             let scanning = scan(catalog, nodes, table, inventory, directory, archive);

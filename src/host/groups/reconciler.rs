@@ -155,7 +155,7 @@ impl Reconciler {
                 }
             }
             Step::Purge => self.purge(next).await,
-            Step::Forget => self.forget(record.uuid).await,
+            Step::Forget => self.forget(&record).await,
         };
         let Err(error) = result else {
             return true;
@@ -267,7 +267,8 @@ impl Reconciler {
         self.catalog.put(&record).await.map(drop)
     }
 
-    async fn forget(&self, uuid: DatabaseId) -> Result<()> {
+    async fn forget(&self, record: &DatabaseRecord) -> Result<()> {
+        let uuid = record.uuid;
         if let Some(operations) = &self.operations {
             // A restored catalog must not list a database whose archive is gone.
             let catalog = self.catalog.key().and_then(|key| self.table.get(key));
@@ -281,7 +282,7 @@ impl Reconciler {
             }
             operations.remove(uuid).await?;
         }
-        self.catalog.remove(uuid).await?;
+        self.catalog.remove(record).await?;
         tracing::info!(%uuid, "purged a database");
         Ok(())
     }

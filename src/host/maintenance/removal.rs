@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::catalog::store::CatalogStore;
+use crate::catalog::tables::Tables;
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::opener::Opener;
@@ -20,6 +21,39 @@ pub(crate) async fn empty_trash(directory: Directory) {
             tracing::warn!(%error, "cannot delete a removed replica");
         }
         sleep(TRASH_INTERVAL).await;
+    }
+}
+
+/// Deletes the replicas that were purged while this node was no member, or has had another name.
+/// Runs until the host closes.
+pub(crate) async fn remove_purged(
+    catalog: Arc<CatalogStore>,
+    opener: Arc<Opener>,
+    directory: Directory,
+) {
+    loop {
+        let directory = directory.clone();
+        let removing = async {
+            catalog.refresh().await?;
+            let mut unlisted = blocking(move || directory.replicas())
+                .await
+                .map_err(DatabaseError::unavailable)?;
+            for group in catalog
+                .select(|_| true)
+                .iter()
+                .filter_map(|record| record.group)
+            {
+                unlisted.remove(&group);
+            }
+            let replica = catalog.replica().await?;
+            for id in unlisted {
+                if let Some(uuid) = Tables(&replica).purged(id).await? {
+                    opener.remove(GroupKey { uuid, id }, true).await?;
+                }
+            }
+            Result::<_>::Ok(TRASH_INTERVAL)
+        };
+        sleep(removing.await.unwrap_or(PAUSE * 4)).await;
     }
 }
 

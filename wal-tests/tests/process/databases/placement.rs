@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, execute, holders, query, record, replica_dir};
+use wal_tests::databases::{api, at, client, execute, holders, query, record, replica_dir};
 use wal_tests::databases::{wait_asleep, wait_settled};
 use wal_tests::seed::{Random, seed};
 use wal_tests::{checker, workload};
@@ -110,6 +110,35 @@ fn database_wakes_after_its_nodes_have_changed_address() {
     restart(&mut cluster, &[0]);
     wait_stored(&mut cluster, 0, &record, "moved");
     cluster.assert_healthy_logs();
+}
+
+#[test]
+fn purge_reaches_a_node_that_was_removed_while_it_was_down() {
+    let mut cluster = start(3);
+    let [purged, _] = ["purged", "kept"].map(|name| add(&cluster, name));
+    wait_replicated(&mut cluster, &["purged", "kept"]);
+    cluster.stop(2);
+    let first = cluster.address(0).to_owned();
+    cluster.wait("the removal", |_| match client().remove(&first, "node3") {
+        Ok(response) if response.status == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let _ = api(&first, "DELETE", "/purged?purge", &json!({})).expect_json();
+    cluster.wait("the end of the purge", |cluster| {
+        let is_logged = (0..2).any(|node| cluster.log_text(node).contains("purged a database"));
+        is_logged.then_some(()).ok_or(String::new())
+    });
+    restart(&mut cluster, &[2]);
+    cluster.wait("the files to be gone", |cluster| {
+        let found = std::process::Command::new("find")
+            .arg(cluster.data_dir(2))
+            .output();
+        let files = String::from_utf8(found.unwrap().stdout).unwrap();
+        (!files.contains(purged["group_id"].as_str().unwrap()))
+            .then_some(())
+            .ok_or(files)
+    });
+    wait_rows(&mut cluster, 2, "kept", &["kept"]);
 }
 
 #[test]
