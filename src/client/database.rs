@@ -190,16 +190,36 @@ fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError
             nodes(database),
             size_limit(database),
             time,
+            Vec::from_iter(replicas(database).map(|replica| text(&replica["state"]))).join(","),
         ]
     });
     Ok((
-        table(&["NAME", "STATE", "HEALTH", "NODES", "LIMIT", header], rows),
+        table(
+            &[
+                "NAME", "STATE", "HEALTH", "NODES", "LIMIT", header, "REPLICAS",
+            ],
+            rows,
+        ),
         databases,
     ))
 }
 
 fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
-    let mut database = fetch(cluster, name)?;
+    let mut database = match cluster.json(&path(name, "?replicas")?) {
+        // Release 0.4 does not know the parameter.
+        Err(ClientError::Rejected {
+            status: StatusCode::BAD_REQUEST,
+            ..
+        }) => fetch(cluster, name)?,
+        reply => reply?["database"].take(),
+    };
+    let states = Vec::from_iter(replicas(&database).map(|replica| {
+        let [node, state] = ["node", "state"].map(|key| text(&replica[key]));
+        let reason = replica["reason"]
+            .as_str()
+            .map(|reason| format!(" ({reason})"));
+        format!("{node}: {state}{}", reason.unwrap_or_default())
+    }));
     // Only the size needs a quorum. Without one, the operator most needs to see the nodes.
     let size = match cluster.send_once(Method::GET, &path(name, "/usage?timeout=5s")?) {
         Ok(mut reply) => {
@@ -214,6 +234,7 @@ fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
         ("State", text(&database["state"])),
         ("URL", text(&database["url"])),
         ("Nodes", nodes(&database)),
+        ("Replicas", states.join(&format!("\n{:12}", ""))),
         ("Group", text(&database["group_id"])),
         ("Size", size),
         ("Size limit", size_limit(&database)),
@@ -265,6 +286,10 @@ fn switches(database: &Value) -> String {
     ["delete_protection", "block_writes"]
         .map(describe)
         .join(", ")
+}
+
+fn replicas(database: &Value) -> impl Iterator<Item = &Value> {
+    database["replicas"].as_array().into_iter().flatten()
 }
 
 fn nodes(database: &Value) -> String {

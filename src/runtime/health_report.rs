@@ -10,6 +10,7 @@ use crate::active_requests::SlowWrite;
 use crate::checks::{Check, Effect, Problem, Severity, Topic};
 use crate::mounts::MountsStatus;
 use crate::promises::{Judgement, Promise, Promises, Verdict};
+use transport::GroupId;
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -152,6 +153,16 @@ pub struct LoadProgress {
     pub seconds_left: u64,
 }
 
+/// The state of a named database's replica, as text so that any release can show it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct ReplicaStatus {
+    /// A word from `manual/databases.md`.
+    pub state: String,
+    /// Why the replica stays awake, or what is wrong with a closed one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
 /// The health of the whole cluster, as seen from one node. A replica fills in only its checks, and
 /// the host judges the promises.
 #[derive(Clone, Debug, Default)]
@@ -162,6 +173,8 @@ pub struct ClusterHealth {
     pub stop: BTreeMap<String, Judgement>,
     /// The databases for which a promise is broken or unknown, each with its worst one.
     pub databases: BTreeMap<String, (Verdict, Promise)>,
+    /// The replicas of each node that knows all of them, except those that sleep and are clean.
+    pub replicas: BTreeMap<String, BTreeMap<GroupId, ReplicaStatus>>,
     /// Limits of this assessment, which are no problems.
     pub notes: Vec<String>,
     /// The large loads that are running, by the name of their database.

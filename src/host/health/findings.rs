@@ -22,7 +22,10 @@ pub(super) fn add_evidence(
     checks.scrubs = scrubs
         .reduce(|all, ages| Some(ScrubAges::merge(all?, ages?)))
         .flatten();
-    for node in evidence.values() {
+    for (name, node) in evidence {
+        checks
+            .replicas
+            .extend(node.states.clone().map(|states| (name.clone(), states)));
         checks.loads.extend(node.loads.clone());
         checks.downloads.extend(node.downloads.clone());
     }

@@ -121,6 +121,7 @@ impl Reporter {
         let mut default = self.default_history.lock();
         default.sample(&self.default);
         replicas.insert(GroupId::DEFAULT, default.evidence());
+        let states = view.iter().map(|(key, replica)| (key.id, replica.status()));
         let occupants = open.iter().map(|replica| replica.key().id);
         Evidence {
             report,
@@ -129,6 +130,7 @@ impl Reporter {
             verifications: self.verifications(),
             unreachable,
             has_current_inventory,
+            states: self.inventory.is_taken().then(|| states.collect()),
             replicas,
             capacity: self.default.restoring().capacity(),
             loads: self.loads(),

@@ -18,6 +18,7 @@ use crate::error::{DatabaseError, Result};
 use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
+use runtime::health_report::ReplicaStatus;
 
 /// An action for the driver, with the replica that was open when the machine chose it.
 pub(crate) type Job = (GroupKey, Action, Option<Arc<OpenReplica>>);
@@ -49,7 +50,23 @@ enum Grant {
 pub(crate) struct ReplicaView {
     pub(crate) state: State,
     pub(crate) condition: Condition,
-    pub(crate) awake_reason: Option<AwakeReason>,
+    awake_reason: Option<AwakeReason>,
+}
+
+impl ReplicaView {
+    pub(crate) fn status(&self) -> ReplicaStatus {
+        let defect = match self.condition {
+            Condition::Clean => None,
+            Condition::Dirty => Some("it has work left"),
+            Condition::Suspect => Some("it has not been examined since a failure or a restart"),
+            Condition::Broken => Some("it is missing or corrupt"),
+        };
+        let awake_reason = self.awake_reason.map(|reason| reason.to_string());
+        ReplicaStatus {
+            state: self.state.name().to_owned(),
+            reason: awake_reason.or(defect.map(str::to_owned)),
+        }
+    }
 }
 
 impl ReplicaTable {

@@ -17,7 +17,7 @@ use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
 use runtime::checks::{Problem, Topic};
-use runtime::health_report::{Finding, LoadProgress, ScrubAges, VerificationAges};
+use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
 
@@ -338,6 +338,9 @@ pub(crate) struct Evidence {
     /// is a replica settled if it is neither broken nor in `replicas`.
     pub(crate) has_current_inventory: bool,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
+    /// The replicas that are not asleep and clean. Release 0.4 does not send this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) states: Option<BTreeMap<GroupId, ReplicaStatus>>,
     /// `None` until the node has read when its replicas were scrubbed.
     pub(crate) scrubs: Option<ScrubAges>,
     /// The open groups, if they take all of the node's places.

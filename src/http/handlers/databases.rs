@@ -131,6 +131,7 @@ impl Operation {
             (self, parameter),
             (_, "pretty" | "timeout")
                 | (Self::List, "deleted" | "group")
+                | (Self::Get, "replicas")
                 | (Self::Delete, "purge")
                 | (
                     Self::IssueToken,
@@ -160,7 +161,7 @@ impl Call<'_> {
             Operation::List => return self.list().await,
             Operation::Create => return self.create(platform::parse(body)?).await,
             Operation::Usage | Operation::Instances => return self.inspect(request).await,
-            Operation::Get => json!({ "database": self.describe(&*databases.find(name).await?) }),
+            Operation::Get => self.get().await?,
             Operation::Timelines => self.timelines().await?,
             Operation::Delete => {
                 let purge = platform::switch("purge", parameter("purge"))?;
@@ -221,6 +222,15 @@ impl Call<'_> {
         Ok(self.respond(json!({ "database": self.name, "undo": undo })))
     }
 
+    async fn get(&self) -> Result<Value, DatabaseError> {
+        let record = self.server.host.databases().find(self.name).await?;
+        let mut database = self.describe(&record);
+        if platform::switch("replicas", self.parameters.text("replicas"))? {
+            database["replicas"] = health::replicas(&*self.server.host.health().await, &record);
+        }
+        Ok(json!({ "database": database }))
+    }
+
     async fn list(&self) -> Result<Response<Body>, DatabaseError> {
         platform::check_group(self.parameters.text("group"))?;
         let deleted = platform::switch("deleted", self.parameters.text("deleted"))?;
@@ -231,6 +241,7 @@ impl Call<'_> {
         let mut texts = Vec::new();
         for record in records {
             let mut database = self.describe(&record);
+            database["replicas"] = health::replicas(&health, &record);
             if !deleted {
                 database["health"] = health::of_database(&health, record.name.as_str()).into();
             }

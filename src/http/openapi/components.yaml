@@ -92,6 +92,8 @@ components:
       schema: {$ref: '#/components/schemas/DatabaseName'}}
     deleted: {name: deleted, in: query, schema: {enum: ['true', 'false', '']},
       description: List the deleted databases instead.}
+    replicas: {name: replicas, in: query, schema: {enum: ['true', 'false', '']},
+      description: Ask the nodes for the state of each replica.}
     purge: {name: purge, in: query, schema: {enum: ['true', 'false', '']},
       description: Remove the files and the archive at once. Needs the permission `purge`.}
     authorization: {name: authorization, in: query,
@@ -548,6 +550,12 @@ components:
         url: {type: string}
         state: {type: string}
         nodes: {type: array, items: {type: string}}
+        replicas:
+          type: array
+          items:
+            type: object
+            required: [node, state]
+            properties: {node: {type: string}, state: {type: string}, reason: {type: string}}
         group_id: {type: [string, 'null']}
         size_limit: {type: [integer, 'null']}
         created_at: {type: string}

@@ -512,6 +512,8 @@ paths:
       operationId: getDatabase
       summary: Describe a database without waking it
       security: [bearer: [databases], basic: [databases], {}]
+      parameters:
+        - $ref: '#/components/parameters/replicas'
       responses:
         '200': {$ref: '#/components/responses/Database'}
         '4XX': {$ref: '#/components/responses/Rejected'}

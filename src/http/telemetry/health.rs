@@ -15,6 +15,7 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
+use host::DatabaseRecord;
 use runtime::checks::Severity;
 use runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
 use runtime::outcomes::RequestClass;
@@ -73,6 +74,21 @@ pub(crate) fn of_database(health: &ClusterHealth, name: &str) -> &'static str {
         None if findings.any(|finding| finding.databases.contains(name)) => "warning",
         None => "ok",
     }
+}
+
+/// The state of each replica of a named database.
+pub(crate) fn replicas(health: &ClusterHealth, record: &DatabaseRecord) -> Value {
+    let replicas = record.nodes.iter().map(|node| {
+        let states = health.replicas.get(node).zip(record.group);
+        let mut replica = match states.map(|(states, group)| states.get(&group)) {
+            Some(Some(status)) => json!(status),
+            Some(None) => json!({ "state": "asleep" }),
+            None => json!({ "state": "unknown" }),
+        };
+        replica["node"] = json!(node);
+        replica
+    });
+    replicas.collect()
 }
 
 /// The `health` section of `/status`.

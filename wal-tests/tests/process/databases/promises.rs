@@ -97,6 +97,14 @@ fn database_that_cannot_get_a_place_is_unavailable() {
         .unwrap();
     cluster.wait_problem(0, "available", &["starved", "-database-max-open"]);
     assert_status(&cluster, &[], 1, &["Available: no"]);
+    for (command, text) in [
+        ("show held", "node1: open (a long statement is running)"),
+        ("list", " asleep"),
+    ] {
+        let line = format!("database {command} -host {}", cluster.address(0));
+        let output = format!("{:?}", process::run(&Vec::from_iter(line.split(' '))));
+        assert!(output.contains(text), "{output}");
+    }
     wal_tests::databases::create(cluster.address(0), "new");
     drop(socket);
     assert_status(&cluster, &[WAIT], 0, &[]);
