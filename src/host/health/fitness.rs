@@ -127,6 +127,20 @@ impl<'a> Survey<'a> {
         }
     }
 
+    /// Describes the first databases that a full node cannot close, wherever they are busy.
+    pub(super) fn holders(&self, node: &str) -> String {
+        let groups = self
+            .evidence
+            .get(node)
+            .and_then(|node| node.occupants.as_ref());
+        let holders = groups.into_iter().flatten().filter_map(|group| {
+            self.evidence
+                .values()
+                .find_map(|node| node.replicas.get(group)?.holder.as_deref())
+        });
+        Vec::from_iter(holders.take(HOLDERS_MAX)).join(", ")
+    }
+
     pub(super) const fn cuts(&self) -> &BTreeSet<[&'a str; 2]> {
         &self.cuts
     }
@@ -346,3 +360,5 @@ impl<'a> Replicas<'a> {
         }
     }
 }
+
+const HOLDERS_MAX: usize = 10;

@@ -334,10 +334,10 @@ impl<'a> Judge<'a> {
                     "Stop no other node until it has caught up. If it does not, check the node's \
                      log, CPU, disk and network."
                 }
-                Standing::WithoutPlace => {
-                    "Raise -database-max-open, or end the transactions, feeds and mounts that keep \
-                     databases open."
-                }
+                Standing::WithoutPlace => &format!(
+                    "Raise -database-max-open, or end the work that keeps databases open: {}.",
+                    self.survey.holders(node)
+                ),
                 Standing::Lost => REPAIR_REMEDY,
             };
             let cause = format!("The replica on node {node} {}.", standing.describe());

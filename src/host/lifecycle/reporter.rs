@@ -113,9 +113,12 @@ impl Reporter {
         };
         let mut replicas = self.inventory.evidence(&view);
         for (key, replica) in &view {
-            if let Some((evidence, log)) = replicas.get_mut(&key.id).zip(replica.state.log()) {
-                evidence.is_pinned = matches!(log.usage().activity, Activity::Pinned(_))
-                    && log.busy_for(Instant::now().into()) >= RECENT;
+            if let Some((evidence, log)) = replicas.get_mut(&key.id).zip(replica.state.log())
+                && let Activity::Pinned(reason) = log.usage().activity
+                && log.busy_for(Instant::now().into()) >= RECENT
+            {
+                evidence.is_pinned = true;
+                evidence.holder = Some(format!("{} ({reason})", self.catalog.label(key.uuid)));
             }
         }
         let mut default = self.default_history.lock();

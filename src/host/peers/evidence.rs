@@ -38,6 +38,9 @@ pub(crate) struct ReplicaEvidence {
     pub(crate) is_leaderless: bool,
     /// Whether the replica is open, and has not been idle for long enough to be evicted recently.
     pub(crate) is_pinned: bool,
+    /// The name of the pinned database, and what pins it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) holder: Option<String>,
 }
 
 /// The progress of a replica.

@@ -96,7 +96,12 @@ fn database_that_cannot_get_a_place_is_unavailable() {
         ))
         .unwrap();
     cluster.wait_problem(0, "available", &["starved", "-database-max-open"]);
-    assert_status(&cluster, &[], 1, &["Available: no"]);
+    assert_status(
+        &cluster,
+        &[],
+        1,
+        &["Available: no", "held (a long statement is running)"],
+    );
     for (command, text) in [
         ("show held", "node1: open (a long statement is running)"),
         ("list", " asleep"),
