@@ -116,7 +116,7 @@ impl Databases {
             if let Some(reason) = self.default.group().removal_reason() {
                 return Err(DatabaseError::Unavailable(reason));
             }
-            let record = self.catalog.founded(uuid).await?;
+            let record = self.catalog.bootstrapped(uuid).await?;
             let mut failure = None;
             if self.should_serve(&record) {
                 match self.table.wake(&record, Purpose::Client).await {
@@ -130,7 +130,7 @@ impl Databases {
                     woken => failure = woken.err(),
                 }
             }
-            let record = self.catalog.founded(uuid).await?;
+            let record = self.catalog.bootstrapped(uuid).await?;
             let nodes = self.nodes.list();
             let mut others: Vec<String> = record
                 .holders()

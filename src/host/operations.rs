@@ -176,7 +176,7 @@ pub struct ArchivedCopy {
     pub time: CommitTime,
     /// The sought commits that the timeline or its ancestors have.
     pub found: Vec<Commit>,
-    /// The groups of sought commits that were founded to continue the timeline from its end.
+    /// The groups of sought commits that were bootstrapped to continue the timeline from its end.
     pub successors: Vec<GroupId>,
 }
 

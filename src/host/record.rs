@@ -140,8 +140,8 @@ pub(crate) enum Source {
     },
     /// The newest archived state of the same database.
     Archive,
-    /// The catalog was recovered from a state in which the group was being founded. The group may
-    /// have been published and written to since, so only an operator may replace it.
+    /// The catalog was recovered from a state in which the group was being bootstrapped. The group
+    /// may have been published and written to since, so only an operator may replace it.
     Undecided,
     /// This node's replica of an earlier group of the same database.
     Survivor {
@@ -156,7 +156,7 @@ pub(crate) enum Source {
 pub(crate) struct Tombstone {
     pub(crate) group: GroupId,
     pub(crate) node: String,
-    /// Whether the group is a failed attempt at founding, which no client has reached.
+    /// Whether the group is a failed attempt at bootstrapping, which no client has reached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_abandoned: bool,
 }
@@ -192,11 +192,12 @@ pub struct DatabaseRecord {
     pub(crate) seed_index: u64,
     /// Where the next group gets its data. It is set only while the database waits for that group.
     pub(crate) source: Option<Source>,
-    /// Whether a client waits for the new group, which is then founded before others.
+    /// Whether a client waits for the new group, which is then bootstrapped before others.
     pub(crate) is_wanted: bool,
-    /// The replicas of the group that is being founded. They are removed unless it is published.
+    /// The replicas of the group that is being bootstrapped. They are removed unless it is
+    /// published.
     pub(crate) attempt: Vec<Tombstone>,
-    /// The nodes that the current move or founding leads to. The list is otherwise empty.
+    /// The nodes that the current move or bootstrap leads to. The list is otherwise empty.
     pub(crate) target: Vec<String>,
     /// The nodes outside `nodes` that the current move, or an interrupted one, may have added.
     pub(crate) joining: Vec<String>,
@@ -327,7 +328,7 @@ impl DatabaseRecord {
         self.target == self.nodes && self.joining.is_empty()
     }
 
-    /// The nodes that will have a replica when the current move or founding has ended.
+    /// The nodes that will have a replica when the current move or bootstrap has ended.
     pub(crate) fn planned(&self) -> &[String] {
         if self.target.is_empty() {
             &self.nodes
@@ -356,7 +357,7 @@ impl DatabaseRecord {
         self.joining = Vec::new();
     }
 
-    /// Has the replicas of the last attempt at founding the group removed.
+    /// Has the replicas of the last attempt at bootstrapping the group removed.
     pub(crate) fn abandon_attempt(&mut self) {
         for mut tombstone in self.attempt.drain(..) {
             tombstone.is_abandoned = true;

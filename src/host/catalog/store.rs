@@ -57,7 +57,7 @@ impl CatalogStore {
         }
     }
 
-    /// The group of the catalog, unless there is none or an earlier cluster has founded it.
+    /// The group of the catalog, unless there is none or an earlier cluster has bootstrapped it.
     pub(crate) fn key(&self) -> Option<GroupKey> {
         let location = self.default.group().catalog()?;
         (Some(location.cluster) == self.endpoint.cluster()).then_some(GroupKey {
@@ -247,7 +247,7 @@ impl CatalogStore {
 
     /// Returns the record of a database once it has a group. A database that still awaits its
     /// restore is marked as wanted, so that the reconciler restores it first.
-    pub(crate) async fn founded(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
+    pub(crate) async fn bootstrapped(&self, uuid: DatabaseId) -> Result<Arc<DatabaseRecord>> {
         let missing = || DatabaseError::NotFound(self.describe(uuid));
         let current = || {
             self.by_uuid(uuid)
@@ -263,7 +263,7 @@ impl CatalogStore {
                 let wanted = self.update(uuid, &|record| record.is_wanted = true).await;
                 wanted.map_err(DatabaseError::unavailable)?;
             }
-            self.wait_founded(&record, WAIT_TIMEOUT)
+            self.wait_bootstrapped(&record, WAIT_TIMEOUT)
                 .await
                 .map_err(DatabaseError::unavailable)?;
             current().ok_or_else(missing)
@@ -272,7 +272,7 @@ impl CatalogStore {
     }
 
     /// Waits until the reconciler has given the database a group, or has given up.
-    pub(crate) async fn wait_founded(
+    pub(crate) async fn wait_bootstrapped(
         &self,
         record: &DatabaseRecord,
         timeout: Duration,

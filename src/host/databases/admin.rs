@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
-use crate::groups::catalog_group::CatalogFounder;
+use crate::groups::catalog_group::CatalogBootstrapper;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::supervisor::Supervisor;
 use crate::lifecycle::table::ReplicaTable;
@@ -63,7 +63,7 @@ pub struct DatabasesAdmin {
     survivors: Arc<Survivors>,
     comparer: Arc<Comparer>,
     adopter: Arc<Adopter>,
-    catalog_founder: Arc<CatalogFounder>,
+    catalog_bootstrapper: Arc<CatalogBootstrapper>,
     supervisor: Arc<Supervisor>,
     operations: Option<Arc<dyn Operations>>,
 }
@@ -79,7 +79,7 @@ impl DatabasesAdmin {
         survivors: &Arc<Survivors>,
         comparer: &Arc<Comparer>,
         adopter: &Arc<Adopter>,
-        catalog_founder: &Arc<CatalogFounder>,
+        catalog_bootstrapper: &Arc<CatalogBootstrapper>,
         supervisor: &Arc<Supervisor>,
         operations: Option<Arc<dyn Operations>>,
     ) -> Self {
@@ -92,7 +92,7 @@ impl DatabasesAdmin {
             survivors: Arc::clone(survivors),
             comparer: Arc::clone(comparer),
             adopter: Arc::clone(adopter),
-            catalog_founder: Arc::clone(catalog_founder),
+            catalog_bootstrapper: Arc::clone(catalog_bootstrapper),
             supervisor: Arc::clone(supervisor),
             operations,
         }
@@ -135,7 +135,7 @@ impl DatabasesAdmin {
             if !self.catalog.put(&record).await? {
                 return Err(DatabaseError::Exists(record.name.to_string()));
             }
-            let created = self.catalog.wait_founded(&record, timeout).await?;
+            let created = self.catalog.wait_bootstrapped(&record, timeout).await?;
             if created.deleted_at.is_some() {
                 let cause = created
                     .failure
@@ -175,7 +175,7 @@ impl DatabasesAdmin {
         }
         let parent = self
             .catalog
-            .founded(self.catalog.current(name).await?.uuid)
+            .bootstrapped(self.catalog.current(name).await?.uuid)
             .await?;
         if parent.awaits_upload {
             return Err(DatabaseError::Invalid(format!(
@@ -193,7 +193,7 @@ impl DatabasesAdmin {
     }
 
     async fn found_catalog(&self) -> Result<()> {
-        let local = Box::pin(async { self.catalog_founder.found(None).await.map(drop) });
+        let local = Box::pin(async { self.catalog_bootstrapper.bootstrap(None).await.map(drop) });
         let request = FoundCatalog { is_recovery: false };
         self.nodes
             .call_or(&self.leader().await?, &request, COPY_TIMEOUT, local)
@@ -344,7 +344,7 @@ impl DatabasesAdmin {
 
     async fn recover_catalog(&self, request: RecoverCatalog) -> Result<Option<String>> {
         let leader = self.leader().await?;
-        let local = Box::pin(self.catalog_founder.found(Some(request)));
+        let local = Box::pin(self.catalog_bootstrapper.bootstrap(Some(request)));
         let message = self
             .nodes
             .call_or(&leader, &request, COPY_TIMEOUT, local)
@@ -444,12 +444,12 @@ impl DatabasesAdmin {
     /// Waits until the reconciler has replaced `group`.
     async fn wait_recovered(&self, record: &DatabaseRecord, group: Option<GroupId>) -> Result<()> {
         let name = record.name.as_str();
-        let founded = self.catalog.wait_founded(record, COPY_TIMEOUT).await;
+        let bootstrapped = self.catalog.wait_bootstrapped(record, COPY_TIMEOUT).await;
         let failure = self
             .catalog
             .by_uuid(record.uuid)
             .and_then(|record| record.failure.clone());
-        let cause = match (founded, failure) {
+        let cause = match (bootstrapped, failure) {
             (Ok(record), _) if record.group != group && record.deleted_at.is_none() => {
                 return Ok(());
             }

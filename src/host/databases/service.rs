@@ -13,8 +13,8 @@ use super::top::Gatherer;
 use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
-use crate::groups::bootstrap::Founder;
-use crate::groups::catalog_group::{CatalogFounder, follow, mirror_members};
+use crate::groups::bootstrap::Bootstrapper;
+use crate::groups::catalog_group::{CatalogBootstrapper, follow, mirror_members};
 use crate::groups::moves::Mover;
 use crate::groups::reconciler::Reconciler;
 use crate::groups::seeds::Seeds;
@@ -115,7 +115,7 @@ impl Databases {
             &adopter,
             operations.clone(),
         );
-        let founder = Founder::new(
+        let bootstrapper = Bootstrapper::new(
             &catalog,
             &nodes,
             &table,
@@ -130,8 +130,15 @@ impl Databases {
         let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
         let archiving = operations.clone().filter(|_| default.config().is_archived);
         let reviewer = Reviewer::new(&catalog, &nodes, &table, archiving);
-        let catalog_founder = CatalogFounder::new(
-            default, &catalog, &nodes, &reporter, &survivors, &comparer, &founder, &tasks,
+        let catalog_bootstrapper = CatalogBootstrapper::new(
+            default,
+            &catalog,
+            &nodes,
+            &reporter,
+            &survivors,
+            &comparer,
+            &bootstrapper,
+            &tasks,
         );
         let reconciler = Reconciler::new(
             &catalog,
@@ -139,7 +146,7 @@ impl Databases {
             &table,
             &reporter,
             &mover,
-            &founder,
+            &bootstrapper,
             &config.databases,
         );
         let restorer = Restorer::new(
@@ -158,7 +165,7 @@ impl Databases {
             &nodes,
             &reporter,
             &reviewer,
-            &catalog_founder,
+            &catalog_bootstrapper,
         );
         let admin = DatabasesAdmin::new(
             default,
@@ -169,7 +176,7 @@ impl Databases {
             &survivors,
             &comparer,
             &adopter,
-            &catalog_founder,
+            &catalog_bootstrapper,
             &supervisor,
             operations.clone(),
         );
@@ -182,11 +189,11 @@ impl Databases {
             restorer: Arc::clone(&restorer),
             reviewer: Arc::clone(&reviewer),
             mover: Arc::clone(&mover),
-            founder,
+            bootstrapper,
             survivors,
             adopter: Arc::clone(&adopter),
             supervisor: Arc::clone(&supervisor),
-            catalog_founder: Arc::clone(&catalog_founder),
+            catalog_bootstrapper: Arc::clone(&catalog_bootstrapper),
             gatherer: Arc::clone(&gatherer),
             local_scrub: Arc::clone(&local_scrub),
         });
@@ -220,7 +227,7 @@ impl Databases {
         let archive = archive.unwrap_or_default().to_owned();
         tasks.spawn(
             "recover a missed catalog",
-            Arc::clone(&catalog_founder).recover_missed(),
+            Arc::clone(&catalog_bootstrapper).recover_missed(),
         );
         databases.tasks.spawn("await the catalog", async move {
             default.group().wait_catalog(None).await;
@@ -234,7 +241,7 @@ impl Databases {
                 default,
                 Arc::clone(&catalog),
                 Arc::clone(&table),
-                catalog_founder,
+                catalog_bootstrapper,
             );
             tasks.spawn("follow the catalog", following);
             tasks.spawn("confirm the catalog", Arc::clone(&catalog).keep_confirmed());
@@ -334,11 +341,11 @@ struct Handlers {
     restorer: Arc<Restorer>,
     reviewer: Arc<Reviewer>,
     mover: Arc<Mover>,
-    founder: Arc<Founder>,
+    bootstrapper: Arc<Bootstrapper>,
     survivors: Arc<Survivors>,
     adopter: Arc<Adopter>,
     supervisor: Arc<Supervisor>,
-    catalog_founder: Arc<CatalogFounder>,
+    catalog_bootstrapper: Arc<CatalogBootstrapper>,
     gatherer: Arc<Gatherer>,
     local_scrub: Arc<LocalScrub>,
 }
@@ -367,10 +374,10 @@ impl Handlers {
                     .map(Ok)
             }),
             Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
-            Request::Found(call) => respond(call, |plan| self.founder.found(plan)),
+            Request::Found(call) => respond(call, |plan| self.bootstrapper.bootstrap(plan)),
             Request::FoundCatalog(call) => respond(call, |call| async move {
                 let recovery = call.is_recovery.then_some(RecoverCatalog(None));
-                match self.catalog_founder.found(recovery).await? {
+                match self.catalog_bootstrapper.bootstrap(recovery).await? {
                     None if call.is_recovery => Err(DatabaseError::Invalid(
                         "the catalog needs no recovery".to_owned(),
                     )),
@@ -378,9 +385,9 @@ impl Handlers {
                 }
             }),
             Request::RecoverCatalog(call) => {
-                respond(call, |call| self.catalog_founder.found(Some(call)))
+                respond(call, |call| self.catalog_bootstrapper.bootstrap(Some(call)))
             }
-            Request::Discard(call) => respond(call, |Discard(key)| self.founder.discard(key)),
+            Request::Discard(call) => respond(call, |Discard(key)| self.bootstrapper.discard(key)),
             Request::Move(call) => respond(call, |Move(uuid)| self.mover.complete(uuid)),
             Request::Flush(call) => respond(call, |Flush(key)| self.mover.flush(key)),
             Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),

@@ -1,4 +1,4 @@
-//! Founds a Raft group and loads its initial data: for a new database, a fork, a restore and a
+//! Bootstraps a Raft group and loads its initial data: for a new database, a fork, a restore and a
 //! recovery alike.
 //!
 //! Each attempt has a new group ID that only one node initializes. Clients reach a group only after
@@ -21,23 +21,23 @@ use crate::lifecycle::eviction::Policy;
 use crate::lifecycle::machine::{Event, IfBroken};
 use crate::lifecycle::opener::Opener;
 use crate::lifecycle::table::ReplicaTable;
-use crate::peers::messages::{COPY_TIMEOUT, Founding};
+use crate::peers::messages::{Bootstrap, COPY_TIMEOUT};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, GroupKey, Source};
 
-/// Founds groups, on this node or through another one.
-pub(crate) struct Founder {
+/// Bootstraps groups, on this node or through another one.
+pub(crate) struct Bootstrapper {
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     table: Arc<ReplicaTable>,
     opener: Arc<Opener>,
     mover: Arc<Mover>,
     seeds: Seeds,
-    /// The directory that holds the initial data of the groups that are being founded.
+    /// The directory that holds the initial data of the groups that are being bootstrapped.
     scratch: PathBuf,
 }
 
-impl Founder {
+impl Bootstrapper {
     pub(crate) fn new(
         catalog: &Arc<CatalogStore>,
         nodes: &Arc<Nodes>,
@@ -58,18 +58,18 @@ impl Founder {
         })
     }
 
-    /// Has the first node of the plan found the group. Returns the index of the initial data.
-    pub(crate) async fn delegate(&self, plan: Founding) -> Result<u64> {
-        let founder = plan.nodes.first().unwrap_or(self.nodes.own()).clone();
-        let local = Box::pin(self.found(plan.clone()));
+    /// Has the first node of the plan bootstrap the group. Returns the index of the initial data.
+    pub(crate) async fn delegate(&self, plan: Bootstrap) -> Result<u64> {
+        let bootstrapper = plan.nodes.first().unwrap_or(self.nodes.own()).clone();
+        let local = Box::pin(self.bootstrap(plan.clone()));
         self.nodes
-            .call_or(&founder, &plan, COPY_TIMEOUT, local)
+            .call_or(&bootstrapper, &plan, COPY_TIMEOUT, local)
             .await
     }
 
     /// Fetches the initial data, creates the replicas, and loads the data as the group's first
-    /// leader. Returns the log index of the data. Serves [`Founding`].
-    pub(crate) async fn found(&self, plan: Founding) -> Result<u64> {
+    /// leader. Returns the log index of the data. Serves [`Bootstrap`].
+    pub(crate) async fn bootstrap(&self, plan: Bootstrap) -> Result<u64> {
         let key = plan.key;
         let is_catalog = plan.key.uuid == DatabaseId::CATALOG;
         let dir = self.scratch.join(key.id.to_string());
@@ -132,7 +132,7 @@ impl Founder {
     }
 }
 
-/// Describes a founding for the recent events. A fork's users may not know the name of its source.
+/// Describes a bootstrap for the recent events. A fork's users may not know the name of its source.
 fn describe(source: &Source) -> Option<String> {
     Some(match source {
         Source::Empty | Source::Undecided => return None,

@@ -1,7 +1,9 @@
-//! Founds the Raft group of the catalog, keeps it open, and gives it the members of the cluster.
+//! Bootstraps the Raft group of the catalog, keeps it open, and gives it the members of the
+//! cluster.
 //!
-//! The settings of the default database name the group. They also name the cluster that founded it,
-//! so a cluster that was restored or recovered with `peers.json` knows that it needs a new one.
+//! The settings of the default database name the group. They also name the cluster that
+//! bootstrapped it, so a cluster that was restored or recovered with `peers.json` knows that it
+//! needs a new one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::bootstrap::Founder;
+use super::bootstrap::Bootstrapper;
 use super::moves::Mover;
 use super::seeds::is_recovered;
 use crate::catalog::CATALOG_NAME;
@@ -20,7 +22,7 @@ use crate::lifecycle::machine::IfBroken;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::table::ReplicaTable;
-use crate::peers::messages::{Discard, Founding, RecoverCatalog, RecoverFrom};
+use crate::peers::messages::{Bootstrap, Discard, RecoverCatalog, RecoverFrom};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey, Source};
 use crate::recovery::comparison::{Choice, Comparer};
@@ -31,15 +33,15 @@ use runtime::tasks::Tasks;
 use transport::GroupId;
 use wal::{CatalogLocation, ClusterId};
 
-/// Founds the catalog, one attempt at a time.
-pub(crate) struct CatalogFounder {
+/// Bootstraps the catalog, one attempt at a time.
+pub(crate) struct CatalogBootstrapper {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
     comparer: Arc<Comparer>,
-    founder: Arc<Founder>,
+    bootstrapper: Arc<Bootstrapper>,
     tasks: Tasks,
     /// The lock is held during each attempt.
     attempt: tokio::sync::Mutex<()>,
@@ -48,7 +50,7 @@ pub(crate) struct CatalogFounder {
     last_error: parking_lot::Mutex<Option<DatabaseError>>,
 }
 
-impl CatalogFounder {
+impl CatalogBootstrapper {
     #[expect(clippy::too_many_arguments, reason = "each has a type of its own")]
     pub(crate) fn new(
         default: &Database,
@@ -57,7 +59,7 @@ impl CatalogFounder {
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
         comparer: &Arc<Comparer>,
-        founder: &Arc<Founder>,
+        bootstrapper: &Arc<Bootstrapper>,
         tasks: &Tasks,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -67,7 +69,7 @@ impl CatalogFounder {
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
             comparer: Arc::clone(comparer),
-            founder: Arc::clone(founder),
+            bootstrapper: Arc::clone(bootstrapper),
             tasks: tasks.clone(),
             attempt: tokio::sync::Mutex::default(),
             preempted: tokio::sync::Notify::new(),
@@ -75,10 +77,10 @@ impl CatalogFounder {
         })
     }
 
-    /// Founds the catalog, unless it exists and needs no recovery. This node must lead the default
-    /// database. Returns what may be lost, if a catalog was founded. Serves `FoundCatalog` and
-    /// [`RecoverCatalog`].
-    pub(crate) async fn found(
+    /// Bootstraps the catalog, unless it exists and needs no recovery. This node must lead the
+    /// default database. Returns what may be lost, if a catalog was bootstrapped. Serves
+    /// `FoundCatalog` and [`RecoverCatalog`].
+    pub(crate) async fn bootstrap(
         self: &Arc<Self>,
         recovery: Option<RecoverCatalog>,
     ) -> Result<Option<String>> {
@@ -86,19 +88,20 @@ impl CatalogFounder {
             self.preempted.notify_waiters();
         }
         let this = Arc::clone(self);
-        let founding = async move {
+        let bootstrap = async move {
             let _attempt = this.attempt.lock().await;
-            let founded = this.found_unless_present(recovery).await;
-            *this.last_error.lock() = founded.clone().err();
-            founded
+            let bootstrapped = this.bootstrap_unless_present(recovery).await;
+            *this.last_error.lock() = bootstrapped.clone().err();
+            bootstrapped
         };
-        // The founding runs as a task, so that a client's disconnect leaves no half-founded group.
+        // The bootstrap runs as a task, so that a client's disconnect leaves no half-bootstrapped
+        // group.
         self.tasks
-            .run("found the catalog", Box::pin(founding))
+            .run("bootstrap the catalog", Box::pin(bootstrap))
             .await?
     }
 
-    async fn found_unless_present(
+    async fn bootstrap_unless_present(
         &self,
         recovery: Option<RecoverCatalog>,
     ) -> Result<Option<String>> {
@@ -127,26 +130,26 @@ impl CatalogFounder {
             }
             None => self.choose_first(recovery).await?,
         };
-        let Some((founder, choice)) = chosen else {
+        let Some((bootstrapper, choice)) = chosen else {
             return Ok(None);
         };
         let explanation = choice.explanation;
-        nodes.retain(|name| *name != founder);
-        nodes.insert(0, founder.clone());
+        nodes.retain(|name| *name != bootstrapper);
+        nodes.insert(0, bootstrapper.clone());
         let key = GroupKey::generate(DatabaseId::CATALOG);
         tracing::info!(
             source = ?choice.source,
             copies = old.map(|_| &explanation),
-            "founding the catalog of databases"
+            "bootstrapping the catalog of databases"
         );
-        let plan = Founding {
+        let plan = Bootstrap {
             key,
             source: choice.source,
             nodes: nodes.clone(),
         };
-        if let Err(error) = self.founder.delegate(plan).await {
+        if let Err(error) = self.bootstrapper.delegate(plan).await {
             for name in &nodes {
-                let local = Box::pin(self.founder.discard(key));
+                let local = Box::pin(self.bootstrapper.discard(key));
                 drop(
                     self.nodes
                         .call_or(name, &Discard(key), INTERVAL, local)
@@ -163,13 +166,13 @@ impl CatalogFounder {
         default.group().set_catalog(old, location).await?;
         Ok(Some(format!(
             "Recovered the catalog from {explanation} Check the list of databases, and repeat \
-             recent deletions and revocations. The log of node {founder} names any adopted \
+             recent deletions and revocations. The log of node {bootstrapper} names any adopted \
              databases, which need new tokens."
         )))
     }
 
-    /// Chooses the founder and the source if the default database knows of no catalog. The nodes in
-    /// `peers.json` may have missed its founding.
+    /// Chooses the bootstrapper and the source if the default database knows of no catalog. The
+    /// nodes in `peers.json` may have missed its bootstrap.
     async fn choose_first(
         &self,
         recovery: Option<RecoverCatalog>,
@@ -213,7 +216,7 @@ impl CatalogFounder {
         )
     }
 
-    /// Chooses the founder and the source that replace `group`, unless that has a quorum.
+    /// Chooses the bootstrapper and the source that replace `group`, unless that has a quorum.
     async fn choose_copy(
         &self,
         group: GroupId,
@@ -264,8 +267,8 @@ impl CatalogFounder {
         Ok(Some((node.clone(), choice)))
     }
 
-    /// After `peers.json`, recovers a catalog that was founded while the listed nodes were down.
-    /// Ends as soon as the cluster is known to have a catalog, or to need none.
+    /// After `peers.json`, recovers a catalog that was bootstrapped while the listed nodes were
+    /// down. Ends as soon as the cluster is known to have a catalog, or to need none.
     pub(crate) async fn recover_missed(self: Arc<Self>) {
         while self.default.config().is_archived {
             self.default.wait_elected().await;
@@ -278,7 +281,7 @@ impl CatalogFounder {
             };
             match is_missed.await {
                 Ok(false) => return,
-                Ok(true) => drop(self.found(None).await),
+                Ok(true) => drop(self.bootstrap(None).await),
                 // The checks of the archive report the store's failure.
                 Err(_) => {}
             }
@@ -297,7 +300,7 @@ pub(crate) async fn follow(
     default: Database,
     catalog: Arc<CatalogStore>,
     table: Arc<ReplicaTable>,
-    founder: Arc<CatalogFounder>,
+    bootstrapper: Arc<CatalogBootstrapper>,
 ) {
     let mut location = default.group().wait_catalog(None).await;
     loop {
@@ -310,7 +313,7 @@ pub(crate) async fn follow(
                     }
                 }
                 // The error needs no logging, because the health check reports it.
-                None if default.is_leader() && founder.found(None).await.is_err() => {
+                None if default.is_leader() && bootstrapper.bootstrap(None).await.is_err() => {
                     sleep(INTERVAL * 3).await;
                 }
                 None => {}

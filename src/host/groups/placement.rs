@@ -47,22 +47,22 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// The nodes of a new group. The first is one of `founders`, unless that is empty.
+    /// The nodes of a new group. The first is one of `bootstrappers`, unless that is empty.
     pub(crate) fn for_new_group(
         &mut self,
         record: &DatabaseRecord,
-        founders: &[String],
+        bootstrappers: &[String],
     ) -> Result<Vec<String>> {
-        let reachable = founders
+        let reachable = bootstrappers
             .iter()
-            .filter(|founder| self.nodes.is_reachable(founder));
+            .filter(|bootstrapper| self.nodes.is_reachable(bootstrapper));
         let load = |name: &&String| {
             self.candidates
                 .get(name.as_str())
                 .map_or(usize::MAX, |candidate| candidate.replicas)
         };
         let mut chosen = Vec::from_iter(reachable.min_by_key(load).map(String::as_str));
-        if chosen.is_empty() && !founders.is_empty() {
+        if chosen.is_empty() && !bootstrappers.is_empty() {
             return Err(DatabaseError::unavailable(
                 "no node that has the data is reachable",
             ));
@@ -71,7 +71,7 @@ impl<'a> Placement<'a> {
         if chosen.len() * 2 <= self.wanted {
             return Err(DatabaseError::unavailable(TOO_FEW_VOTERS));
         }
-        if founders.is_empty() {
+        if bootstrappers.is_empty() {
             chosen.sort_by_key(|name| record.uuid.hash_with(name));
         }
         Ok(self.count(record, &chosen))

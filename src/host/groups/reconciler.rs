@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, interval, sleep};
 
-use super::bootstrap::Founder;
+use super::bootstrap::Bootstrapper;
 use super::moves::Mover;
 use super::placement::Placement;
 use crate::catalog::Catalog;
@@ -21,14 +21,14 @@ use crate::error::{DatabaseError, Result};
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Operations;
-use crate::peers::messages::{COPY_TIMEOUT, Founding, Move};
+use crate::peers::messages::{Bootstrap, COPY_TIMEOUT, Move};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source, Tombstone};
 
 /// The next thing to do for a database.
 enum Step {
-    /// Founds a group on these nodes, if there are enough.
-    Found(Result<Vec<String>>),
+    /// Bootstraps a group on these nodes, if there are enough.
+    Bootstrap(Result<Vec<String>>),
     Move(Vec<String>),
     /// Ends the retention of a deleted database.
     Purge,
@@ -58,7 +58,7 @@ pub(crate) struct Reconciler {
     table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
     mover: Arc<Mover>,
-    founder: Arc<Founder>,
+    bootstrapper: Arc<Bootstrapper>,
     operations: Option<Arc<dyn Operations>>,
     deleted_retention: Duration,
 }
@@ -70,7 +70,7 @@ impl Reconciler {
         table: &Arc<ReplicaTable>,
         reporter: &Arc<Reporter>,
         mover: &Arc<Mover>,
-        founder: &Arc<Founder>,
+        bootstrapper: &Arc<Bootstrapper>,
         config: &DatabasesConfig,
     ) -> Self {
         Self {
@@ -79,7 +79,7 @@ impl Reconciler {
             table: Arc::clone(table),
             reporter: Arc::clone(reporter),
             mover: Arc::clone(mover),
-            founder: Arc::clone(founder),
+            bootstrapper: Arc::clone(bootstrapper),
             operations: config.operations.clone(),
             deleted_retention: config.deleted_retention,
         }
@@ -140,8 +140,8 @@ impl Reconciler {
     async fn perform(&self, record: Arc<DatabaseRecord>, step: Step, failures: u32) -> bool {
         let next = DatabaseRecord::clone(&record);
         let result = match step {
-            Step::Found(Ok(nodes)) => self.found(next, nodes).await,
-            Step::Found(Err(error)) => Err(error),
+            Step::Bootstrap(Ok(nodes)) => self.bootstrap(next, nodes).await,
+            Step::Bootstrap(Err(error)) => Err(error),
             Step::Move(target) => {
                 // A move without a quorum would hold up the recovery until it times out.
                 let mut changes = self.catalog.subscribe();
@@ -180,7 +180,7 @@ impl Reconciler {
         false
     }
 
-    async fn found(&self, mut record: DatabaseRecord, nodes: Vec<String>) -> Result<()> {
+    async fn bootstrap(&self, mut record: DatabaseRecord, nodes: Vec<String>) -> Result<()> {
         let key = GroupKey::generate(record.uuid);
         let attempt = nodes.iter().map(|node| Tombstone {
             group: key.id,
@@ -195,8 +195,8 @@ impl Reconciler {
             return Ok(());
         };
         let seed_index = self
-            .founder
-            .delegate(Founding { key, source, nodes })
+            .bootstrapper
+            .delegate(Bootstrap { key, source, nodes })
             .await?;
         let publish = |current: &mut DatabaseRecord| {
             if current.attempt == record.attempt {
@@ -440,7 +440,7 @@ fn next_step(
         };
         return (!has_replicas && !is_awaited()).then_some(Step::Forget);
     }
-    let founders = match &record.source {
+    let bootstrappers = match &record.source {
         _ if deleted_for >= Some(deleted_retention) => return Some(Step::Purge),
         None => return placement.repair(record).map(Step::Move),
         Some(_) if deleted_for.is_some() => return None,
@@ -463,7 +463,9 @@ fn next_step(
         }
         Some(_) => Vec::new(),
     };
-    Some(Step::Found(placement.for_new_group(record, &founders)))
+    Some(Step::Bootstrap(
+        placement.for_new_group(record, &bootstrappers),
+    ))
 }
 
 const INTERVAL: Duration = Duration::from_millis(500);

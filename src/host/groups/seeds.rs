@@ -14,7 +14,7 @@ use crate::lifecycle::machine::Need;
 use crate::lifecycle::opener::Opener;
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Download, Operations};
-use crate::peers::messages::{Founding, Purpose};
+use crate::peers::messages::{Bootstrap, Purpose};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey, Source};
 use crate::recovery::adoption::{Adopter, Findings, merge};
@@ -28,7 +28,7 @@ use wal::{ClusterId, RestoredFrom, Settings};
 /// A SQLite file, and the settings that belong to it.
 type Data = (PathBuf, Option<Settings>);
 
-/// Fetches the initial data of the groups that this node founds.
+/// Fetches the initial data of the groups that this node bootstraps.
 pub(crate) struct Seeds {
     default: Database,
     catalog: Arc<CatalogStore>,
@@ -60,7 +60,7 @@ impl Seeds {
         }
     }
 
-    pub(crate) async fn fetch(&self, plan: &Founding, dir: &Path) -> Result<Option<Data>> {
+    pub(crate) async fn fetch(&self, plan: &Bootstrap, dir: &Path) -> Result<Option<Data>> {
         if plan.source != Source::Empty {
             let dir = dir.to_owned();
             blocking(|| std::fs::create_dir_all(dir))
@@ -192,7 +192,7 @@ impl Seeds {
     pub(crate) async fn initialize_catalog(
         &self,
         tables: Tables<'_>,
-        plan: &Founding,
+        plan: &Bootstrap,
         dir: &Path,
     ) -> Result<()> {
         tables.create().await?;
@@ -204,7 +204,7 @@ impl Seeds {
         let held = self.adopter.held().await?;
         let mut findings = Findings::default();
         if plan.source == Source::Archive {
-            // The founder has the best surviving replica, if there is any.
+            // The bootstrapper has the best surviving replica, if there is any.
             let mut salvaged = None;
             if let Some(old) = old {
                 let key = GroupKey {

@@ -15,7 +15,7 @@ use super::fitness::Survey;
 use super::judge::{Intent, Judge};
 use crate::catalog::store::CatalogStore;
 use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
-use crate::groups::catalog_group::CatalogFounder;
+use crate::groups::catalog_group::CatalogBootstrapper;
 use crate::lifecycle::inventory::is_of_node;
 use crate::lifecycle::reporter::Reporter;
 use crate::maintenance::reviews::Reviewer;
@@ -36,7 +36,7 @@ pub(crate) struct Assessor {
     nodes: Arc<Nodes>,
     reporter: Arc<Reporter>,
     reviewer: Arc<Reviewer>,
-    catalog_founder: Arc<CatalogFounder>,
+    catalog_bootstrapper: Arc<CatalogBootstrapper>,
     /// When the last assessment began, and its result. The lock is held during each.
     latest: tokio::sync::Mutex<Option<(Instant, Arc<ClusterHealth>)>>,
 }
@@ -48,7 +48,7 @@ impl Assessor {
         nodes: &Arc<Nodes>,
         reporter: &Arc<Reporter>,
         reviewer: &Arc<Reviewer>,
-        catalog_founder: &Arc<CatalogFounder>,
+        catalog_bootstrapper: &Arc<CatalogBootstrapper>,
     ) -> Arc<Self> {
         Arc::new(Self {
             default: default.clone(),
@@ -56,7 +56,7 @@ impl Assessor {
             nodes: Arc::clone(nodes),
             reporter: Arc::clone(reporter),
             reviewer: Arc::clone(reviewer),
-            catalog_founder: Arc::clone(catalog_founder),
+            catalog_bootstrapper: Arc::clone(catalog_bootstrapper),
             latest: tokio::sync::Mutex::default(),
         })
     }
@@ -214,7 +214,7 @@ impl Assessor {
     }
 
     fn missing_catalog(&self) -> Problem {
-        let error = self.catalog_founder.last_error();
+        let error = self.catalog_bootstrapper.last_error();
         let error = error.map(|error| format!(": {error}")).unwrap_or_default();
         Problem::critical(
             format!("The catalog of databases is not restored yet{error}."),

@@ -14,7 +14,7 @@ use transport::GroupId;
 
 /// Whether a replica can be counted on, from best to worst.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Standing {
+pub(super) enum Fitness {
     Complete,
     /// Its node has not answered, or has not examined the replica since it started.
     Unknown,
@@ -24,16 +24,16 @@ pub(super) enum Standing {
     Suspect,
     /// It lacks entries that are due, or has lost contact with its leader.
     Behind,
-    /// It sleeps, and its node cannot free a place for it.
-    WithoutPlace,
+    /// It sleeps, and its node cannot close another for it.
+    CrowdedOut,
     /// It is missing or corrupt, or is not the member that the group expects.
     Lost,
     /// A failing check says that the replica or its node does not work.
     Down,
 }
 
-impl Standing {
-    /// The standing of a replica to which both apply.
+impl Fitness {
+    /// The fitness of a replica to which both apply.
     fn and(self, other: Self) -> Self {
         match (self.min(other), self.max(other)) {
             (Self::Unknown, Self::Fragile) => Self::Suspect,
@@ -53,7 +53,7 @@ impl Standing {
             Self::Fragile => "might not carry a failover",
             Self::Suspect => "fails a check, and has not been examined yet",
             Self::Behind => "is behind",
-            Self::WithoutPlace => "cannot be opened, because all open databases are in use",
+            Self::CrowdedOut => "cannot be opened, because all open databases are in use",
             Self::Lost => "is missing or corrupt",
             Self::Down => "is out of service",
         }
@@ -76,7 +76,7 @@ pub(super) struct Survey<'a> {
     nodes: &'a NodeList,
     evidence: &'a BTreeMap<String, Evidence>,
     /// What the checks say about a node, and with a database's name about one of its replicas.
-    impaired: BTreeMap<(&'a str, Option<&'a str>), Standing>,
+    impaired: BTreeMap<(&'a str, Option<&'a str>), Fitness>,
     /// The nodes that cannot open another replica.
     full: BTreeSet<&'a str>,
     /// The pairs of voters of which at least one cannot reach the other.
@@ -92,20 +92,20 @@ impl<'a> Survey<'a> {
         let mut impaired = BTreeMap::new();
         for pending in &checks.pending {
             if pending.check.effect(None).is_some_and(Effect::impairs) {
-                impaired.insert((&*pending.node, None), Standing::Unknown);
+                impaired.insert((&*pending.node, None), Fitness::Unknown);
             }
         }
         for finding in &checks.findings {
-            let standing = match finding.effect() {
-                Some(Effect::Disables) => Standing::Down,
-                Some(Effect::Weakens) => Standing::Fragile,
+            let fitness = match finding.effect() {
+                Some(Effect::Disables) => Fitness::Down,
+                Some(Effect::Weakens) => Fitness::Fragile,
                 Some(Effect::Breaks(_)) | None => continue,
             };
             let databases = finding.databases.iter().map(|name| Some(&**name));
             for database in databases.chain(finding.databases.is_empty().then_some(None)) {
                 let known = impaired.entry((&*finding.node, database));
-                let known = known.or_insert(standing);
-                *known = standing.and(*known);
+                let known = known.or_insert(fitness);
+                *known = fitness.and(*known);
             }
         }
         let is_pinned = |group: &GroupId| {
@@ -178,7 +178,7 @@ impl<'a> Survey<'a> {
             cuts: &self.cuts,
         };
         let judge = |(node, raft_id): (&'a String, Option<u64>)| {
-            (&**node, self.standing(subject, &replicas, node, raft_id))
+            (&**node, self.fitness(subject, &replicas, node, raft_id))
         };
         let readers = subject.readers.iter().filter(|node| !voters.contains(node));
         let readers = readers.map(|node| judge((node, None))).collect();
@@ -190,28 +190,28 @@ impl<'a> Survey<'a> {
         replicas
     }
 
-    fn standing(
+    fn fitness(
         &self,
         subject: &Subject<'_>,
         group: &Replicas<'_>,
         name: &str,
         raft_id: Option<u64>,
-    ) -> Standing {
+    ) -> Fitness {
         let of_replica = match self.evidence.get(name) {
-            _ if subject.can_sleep && mutants::is(Bug::LostReplicaCounted) => Standing::Complete,
-            None if self.nodes.0.contains_key(name) => Standing::Unknown,
-            None => Standing::Lost,
-            Some(node) if node.report.broken.contains(&subject.group) => Standing::Lost,
+            _ if subject.can_sleep && mutants::is(Bug::LostReplicaCounted) => Fitness::Complete,
+            None if self.nodes.0.contains_key(name) => Fitness::Unknown,
+            None => Fitness::Lost,
+            Some(node) if node.report.broken.contains(&subject.group) => Fitness::Lost,
             Some(node) => match node.replicas.get(&subject.group) {
                 Some(replica)
                     if subject.can_sleep && !replica.is_open && self.full.contains(name) =>
                 {
-                    Standing::WithoutPlace
+                    Fitness::CrowdedOut
                 }
-                Some(replica) => group.standing(replica, raft_id),
-                None if !subject.can_sleep || !node.has_current_inventory => Standing::Unknown,
-                None if self.full.contains(name) => Standing::WithoutPlace,
-                None => group.standing_at(0),
+                Some(replica) => group.fitness(replica, raft_id),
+                None if !subject.can_sleep || !node.has_current_inventory => Fitness::Unknown,
+                None if self.full.contains(name) => Fitness::CrowdedOut,
+                None => group.fitness_at(0),
             },
         };
         let of_checks = [None, Some(subject.name)].map(|scope| self.impaired.get(&(name, scope)));
@@ -219,7 +219,7 @@ impl<'a> Survey<'a> {
             .into_iter()
             .flatten()
             .copied()
-            .fold(of_replica, Standing::and)
+            .fold(of_replica, Fitness::and)
     }
 }
 
@@ -242,8 +242,8 @@ fn cuts<'a>(nodes: &'a NodeList, evidence: &BTreeMap<String, Evidence>) -> BTree
 /// The replicas of one group, each with the name of its node.
 pub(super) struct Replicas<'a> {
     /// A quorum needs a majority of each set.
-    voter_sets: Vec<Vec<(&'a str, Standing)>>,
-    readers: Vec<(&'a str, Standing)>,
+    voter_sets: Vec<Vec<(&'a str, Fitness)>>,
+    readers: Vec<(&'a str, Fitness)>,
     witnesses: Vec<&'a ReplicaEvidence>,
     due: Indexes,
     /// Whether `due` may include recent commits, which replicas and the archive may still lack.
@@ -252,11 +252,11 @@ pub(super) struct Replicas<'a> {
 }
 
 impl<'a> Replicas<'a> {
-    pub(super) fn voters(&self) -> impl Iterator<Item = (&'a str, Standing)> {
+    pub(super) fn voters(&self) -> impl Iterator<Item = (&'a str, Fitness)> {
         self.voter_sets.iter().flatten().copied()
     }
 
-    pub(super) fn members(&self) -> impl Iterator<Item = (&'a str, Standing)> {
+    pub(super) fn members(&self) -> impl Iterator<Item = (&'a str, Fitness)> {
         self.voters().chain(self.readers.iter().copied())
     }
 
@@ -266,24 +266,24 @@ impl<'a> Replicas<'a> {
 
     /// Whether a majority can vote now.
     pub(super) fn quorum(&self) -> Verdict {
-        self.majority(|_, standing| standing <= Standing::Behind, &BTreeSet::new())
+        self.majority(|_, fitness| fitness <= Fitness::Behind, &BTreeSet::new())
     }
 
     /// Whether a majority of complete replicas that reach each other remains without `lost`.
     pub(super) fn quorum_without(&self, lost: &str) -> Verdict {
-        let counts = |node: &str, standing| node != lost && standing <= Standing::Unknown;
+        let counts = |node: &str, fitness| node != lost && fitness <= Fitness::Unknown;
         self.majority(counts, self.cuts)
     }
 
     fn majority(
         &self,
-        counts: impl Fn(&str, Standing) -> bool,
+        counts: impl Fn(&str, Fitness) -> bool,
         cuts: &BTreeSet<[&str; 2]>,
     ) -> Verdict {
         let has_majority = |with_unknown: bool| {
             self.voter_sets.iter().all(|set| {
-                let usable = set.iter().filter(|(node, standing)| {
-                    counts(node, *standing) && (with_unknown || standing.is_known())
+                let usable = set.iter().filter(|(node, fitness)| {
+                    counts(node, *fitness) && (with_unknown || fitness.is_known())
                 });
                 // Leaving out one end of each cut gives a set in which all reach each other.
                 let is_usable = |end: &&str| usable.clone().any(|(node, _)| node == end);
@@ -338,25 +338,25 @@ impl<'a> Replicas<'a> {
         self.witnesses.iter().any(|replica| replica.is_leader)
     }
 
-    fn standing(&self, replica: &ReplicaEvidence, expected: Option<u64>) -> Standing {
+    fn fitness(&self, replica: &ReplicaEvidence, expected: Option<u64>) -> Fitness {
         if (replica.raft_id.zip(expected)).is_some_and(|(found, expected)| found != expected) {
-            Standing::Lost
+            Fitness::Lost
         } else if replica.is_leaderless && self.has_leader() {
-            Standing::Behind
+            Fitness::Behind
         } else if replica.due.is_none() {
-            Standing::Unknown
+            Fitness::Unknown
         } else {
-            self.standing_at(replica.applied_index)
+            self.fitness_at(replica.applied_index)
         }
     }
 
-    const fn standing_at(&self, applied_index: u64) -> Standing {
+    const fn fitness_at(&self, applied_index: u64) -> Fitness {
         if applied_index >= self.due.applied {
-            Standing::Complete
+            Fitness::Complete
         } else if self.is_provisional {
-            Standing::Unknown
+            Fitness::Unknown
         } else {
-            Standing::Behind
+            Fitness::Behind
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Derives the three promises from the standing of every replica. Nothing here waits or does I/O.
+//! Derives the three promises from the fitness of every replica. Nothing here waits or does I/O.
 //!
 //! A failing check already explains a node that is down. The judge adds a finding, under the name
 //! of the promise, for what only the comparison of the replicas shows.
@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use super::fitness::{Replicas, Standing, Subject, Survey};
+use super::fitness::{Fitness, Replicas, Subject, Survey};
 use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use crate::peers::evidence::RECENT;
 use crate::peers::nodes::NodeList;
@@ -182,7 +182,7 @@ impl<'a> Judge<'a> {
         let is_deleted = record.deleted_at.is_some();
         let name = &record.label();
         let Some(key) = record.key() else {
-            return self.judge_unfounded(record);
+            return self.judge_without_group(record);
         };
         let replicas = self.survey.examine(&Subject {
             name,
@@ -218,7 +218,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn judge_unfounded(&mut self, record: &DatabaseRecord) {
+    fn judge_without_group(&mut self, record: &DatabaseRecord) {
         let name = record.name.as_str();
         let problem = match (record.state(), &record.failure) {
             // No client has been told yet that a database which is being created exists.
@@ -245,9 +245,9 @@ impl<'a> Judge<'a> {
     fn judge_group(&mut self, name: &str, replicas: &Replicas<'_>, size: usize) {
         let reason = |without: &str| {
             let others = replicas.voters().filter(|(node, _)| *node != without);
-            match others.max_by_key(|(_, standing)| *standing) {
-                Some((node, standing)) if standing != Standing::Complete => {
-                    format!("the replica on node {node} {}", standing.describe())
+            match others.max_by_key(|(_, fitness)| *fitness) {
+                Some((node, fitness)) if fitness != Fitness::Complete => {
+                    format!("the replica on node {node} {}", fitness.describe())
                 }
                 _ if replicas.size() < REDUNDANT_SIZE => "it has too few voters".to_owned(),
                 _ => "some of its nodes cannot reach each other".to_owned(),
@@ -305,11 +305,11 @@ impl<'a> Judge<'a> {
     }
 
     fn explain_lost_quorum(&mut self, name: &str, replicas: &Replicas<'_>) {
-        let worst = replicas.voters().max_by_key(|(_, standing)| *standing);
+        let worst = replicas.voters().max_by_key(|(_, fitness)| *fitness);
         let problem = match worst {
             // The checks of the nodes describe the default database.
             _ if name == DEFAULT_NAME && !self.health.findings.is_empty() => return,
-            Some((_, Standing::WithoutPlace)) => return self.explain_replicas(name, replicas),
+            Some((_, Fitness::CrowdedOut)) => return self.explain_replicas(name, replicas),
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
                 "Start their nodes, or solve the other problems of those. Only if their data is \
@@ -321,26 +321,26 @@ impl<'a> Judge<'a> {
     }
 
     fn explain_replicas(&mut self, name: &str, replicas: &Replicas<'_>) {
-        for (node, standing) in replicas.members() {
-            let remedy = match standing {
-                Standing::Complete | Standing::Fragile | Standing::Down => continue,
-                Standing::Unknown | Standing::Suspect => {
+        for (node, fitness) in replicas.members() {
+            let remedy = match fitness {
+                Fitness::Complete | Fitness::Fragile | Fitness::Down => continue,
+                Fitness::Unknown | Fitness::Suspect => {
                     self.health.add_pending(Promise::Redundant, node);
                     self.health
                         .mark_database(name, Promise::Redundant, Verdict::Unknown);
                     continue;
                 }
-                Standing::Behind => {
+                Fitness::Behind => {
                     "Stop no other node until it has caught up. If it does not, check the node's \
                      log, CPU, disk and network."
                 }
-                Standing::WithoutPlace => &format!(
+                Fitness::CrowdedOut => &format!(
                     "Raise -database-max-open, or end the work that keeps databases open: {}.",
                     self.survey.holders(node)
                 ),
-                Standing::Lost => REPAIR_REMEDY,
+                Fitness::Lost => REPAIR_REMEDY,
             };
-            let cause = format!("The replica on node {node} {}.", standing.describe());
+            let cause = format!("The replica on node {node} {}.", fitness.describe());
             let promise = if replicas.quorum() == Verdict::Broken {
                 Promise::Available
             } else {

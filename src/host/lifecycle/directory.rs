@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `GROUP/` | a replica, laid out like the data directory itself |
 //! | `GROUP/record` | the XXH3-64 of the rest, little-endian; a [`ReplicaRecord`] as JSON |
-//! | `unsettled/UUID.GROUP` | empty; the group is open, or left work undone when it closed |
-//! | `archive` | the value of `-archive` under which the other replicas have settled |
+//! | `unsettled/UUID.GROUP` | empty; the replica is *dirty*: open, or closed with work left |
+//! | `archive` | the value of `-archive` under which the other replicas became clean |
 //! | `raft-ids` | the Raft IDs of the default database and the catalog at that time |
 //! | `trash/TIME.GROUP/` | a replica that was removed at that Unix time |
-//! | `scratch/GROUP/` | the initial data of a group that is being founded |
+//! | `scratch/GROUP/` | the initial data of a group that is being bootstrapped |
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -109,10 +109,10 @@ impl Directory {
 
     /// Creates the directory of a new replica durably. Of an old one, only the pages are reused.
     pub(crate) fn create_replica(&self, id: GroupId) -> io::Result<()> {
-        if !fs::exists(self.0.join(UNSETTLED))? {
+        if !fs::exists(self.0.join(DIRTY))? {
             fs::create_dir_all(&self.0)?;
             self.0.parent().map_or(Ok(()), sync)?;
-            fs::create_dir_all(self.0.join(UNSETTLED))?;
+            fs::create_dir_all(self.0.join(DIRTY))?;
         }
         let old = self.trash(id)?;
         disk_call(DiskTarget::Directory, || fs::create_dir(self.replica(id)))?;
@@ -155,21 +155,21 @@ impl Directory {
     }
 
     /// Records that the group must be woken after a crash.
-    pub(crate) fn mark_unsettled(&self, key: GroupKey) -> io::Result<()> {
+    pub(crate) fn mark_dirty(&self, key: GroupKey) -> io::Result<()> {
         disk_call(DiskTarget::Directory, || File::create(self.marker(key)))?;
-        sync(&self.0.join(UNSETTLED))
+        sync(&self.0.join(DIRTY))
     }
 
-    pub(crate) fn is_unsettled(&self, key: GroupKey) -> bool {
+    pub(crate) fn is_dirty(&self, key: GroupKey) -> bool {
         self.marker(key).exists()
     }
 
-    /// Records corruption in a replica. After a restart, only unsettled replicas are examined.
+    /// Records corruption in a replica. After a restart, only dirty replicas are examined.
     pub(crate) fn record_finding(&self, key: GroupKey, finding: &str) {
         let dir = self.replica(key.id);
         if dir.exists() && self.finding(key).is_none() {
             // A disk that rejects the mark also rejects the finding, which logs its failure.
-            drop(self.mark_unsettled(key));
+            drop(self.mark_dirty(key));
             replica::scrub_files::record_finding(&dir, finding);
         }
     }
@@ -179,7 +179,7 @@ impl Directory {
         replica::scrub_files::finding(&self.replica(key.id))
     }
 
-    /// Marks `groups` as unsettled if `-archive` has changed since they settled, so that each wakes
+    /// Marks `groups` as dirty if `-archive` has changed since they closed, so that each wakes
     /// and uploads its data to the new archive.
     pub(crate) fn follow_archive(&self, archive: &str, groups: &[GroupKey]) -> io::Result<()> {
         let path = self.0.join("archive");
@@ -187,20 +187,20 @@ impl Directory {
             return Ok(());
         }
         if !archive.is_empty() {
-            self.mark_all_unsettled(groups)?;
+            self.mark_all_dirty(groups)?;
         }
         fs::write(&path, archive)?;
         sync(&path).and_then(|()| sync(&self.0))
     }
 
-    /// Marks `groups` as unsettled if the default database or the catalog was rebuilt since they
-    /// settled. The cause may be a volume that has gone back in time, with all their replicas.
+    /// Marks `groups` as dirty if the default database or the catalog was rebuilt since they
+    /// closed. The cause may be a volume that has gone back in time, with all their replicas.
     pub(crate) fn follow_raft_ids(&self, ids: [u64; 2], groups: &[GroupKey]) -> io::Result<()> {
         let path = self.0.join("raft-ids");
         let ids = format!("{} {}\n", ids[0], ids[1]);
         match fs::read_to_string(&path) {
             Ok(known) if known == ids => return Ok(()),
-            Ok(known) if !known.is_empty() => self.mark_all_unsettled(groups)?,
+            Ok(known) if !known.is_empty() => self.mark_all_dirty(groups)?,
             _ => {}
         }
         // A full disk must not prevent the inventory.
@@ -208,22 +208,22 @@ impl Directory {
         Ok(())
     }
 
-    fn mark_all_unsettled(&self, groups: &[GroupKey]) -> io::Result<()> {
+    fn mark_all_dirty(&self, groups: &[GroupKey]) -> io::Result<()> {
         for key in groups {
             File::create(self.marker(*key))?;
         }
-        sync(&self.0.join(UNSETTLED))
+        sync(&self.0.join(DIRTY))
     }
 
-    /// Removes the mark of an unsettled group. A mark that remains costs only one needless wake, so
+    /// Removes the mark of a dirty group. A mark that remains costs only one needless wake, so
     /// the removal is not synced and its errors are ignored.
-    pub(crate) fn mark_settled(&self, key: GroupKey) {
+    pub(crate) fn mark_clean(&self, key: GroupKey) {
         drop(disk_call(DiskTarget::Directory, || {
             fs::remove_file(self.marker(key))
         }));
     }
 
-    pub(crate) fn unsettled(&self) -> io::Result<Vec<GroupKey>> {
+    pub(crate) fn dirty(&self) -> io::Result<Vec<GroupKey>> {
         let parse = |name: &String| {
             let (uuid, id) = name.split_once('.')?;
             Some(GroupKey {
@@ -231,16 +231,14 @@ impl Directory {
                 id: parse_id(id)?,
             })
         };
-        Ok(names(&self.0.join(UNSETTLED))?
+        Ok(names(&self.0.join(DIRTY))?
             .iter()
             .filter_map(parse)
             .collect())
     }
 
     fn marker(&self, key: GroupKey) -> PathBuf {
-        self.0
-            .join(UNSETTLED)
-            .join(format!("{}.{}", key.uuid, key.id))
+        self.0.join(DIRTY).join(format!("{}.{}", key.uuid, key.id))
     }
 
     pub(crate) fn scratch(&self) -> PathBuf {
@@ -299,7 +297,7 @@ fn sync(path: &Path) -> io::Result<()> {
 
 const RECORD: &str = "record";
 const TRASH: &str = "trash";
-const UNSETTLED: &str = "unsettled";
+const DIRTY: &str = "unsettled";
 /// How long a removed replica stays in the trash, so that an operator can notice a mistake. A move
 /// frees its disk space only afterwards.
 const GRACE_PERIOD: Duration = Duration::from_secs(60 * 60);

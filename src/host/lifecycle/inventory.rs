@@ -35,7 +35,7 @@ struct Entries {
     is_examined: bool,
     /// When the directories were last compared with a catalog that had caught up with a leader.
     confirmed_at: Option<Instant>,
-    /// The replicas that are open or unsettled, or have just settled.
+    /// The replicas that are open or dirty, or have just become clean.
     histories: BTreeMap<GroupKey, History>,
     /// The failing checks of each replica that has any.
     problems: BTreeMap<GroupKey, Vec<Finding>>,
@@ -44,10 +44,10 @@ struct Entries {
 }
 
 impl Entries {
-    /// A history outlasts the settling, because the other replicas close a little later.
+    /// A history outlasts a clean close, because the other replicas close a little later.
     fn prune_histories(&mut self, view: &BTreeMap<GroupKey, ReplicaView>) {
         self.histories.retain(|key, history| {
-            history.is_open() || history.has_just_settled() || view.contains_key(key)
+            history.is_open() || history.is_newly_clean() || view.contains_key(key)
         });
     }
 }
@@ -97,7 +97,7 @@ impl Inventory {
         let histories = &mut self.entries.lock().histories;
         let history = histories.entry(key).or_default();
         match condition {
-            Condition::Clean => history.mark_settled(),
+            Condition::Clean => history.mark_clean(),
             Condition::Dirty => {}
             Condition::Suspect | Condition::Broken => *history = History::default(),
         }
@@ -120,7 +120,7 @@ impl Inventory {
         }
     }
 
-    /// The evidence of all replicas that are not known to be settled.
+    /// The evidence of all replicas that are not known to be clean.
     pub(crate) fn evidence(
         &self,
         view: &BTreeMap<GroupKey, ReplicaView>,
@@ -148,10 +148,7 @@ impl Inventory {
         let mut entries = self.entries.lock();
         entries.problems.remove(&key);
         entries.failures.remove(&key);
-        entries
-            .histories
-            .entry(key)
-            .and_modify(History::mark_settled);
+        entries.histories.entry(key).and_modify(History::mark_clean);
     }
 
     /// Reports corruption in a closed replica.

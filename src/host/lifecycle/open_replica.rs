@@ -28,7 +28,7 @@ pub(crate) struct OpenReplica {
     state: Mutex<ReplicaState>,
 }
 
-/// A client's request, which can be ended if another database needs the replica's place.
+/// A client's request, which can be ended if another database must open.
 pub trait Occupant: Send + Sync {
     /// For how long the request has made no progress, or `None` if it must never be ended.
     fn quiet_for(&self) -> Option<Duration>;
@@ -197,7 +197,7 @@ impl OpenReplica {
         tracing::info!(
             database = self.database.tenant().name(),
             busy_for = ?turn,
-            "disconnecting clients, because another database needs the place"
+            "disconnecting clients, because another database must open"
         );
         self.database.tenant().gave_way(Shortage::Places);
         self.database.group().abort_idle_transactions();

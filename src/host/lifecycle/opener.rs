@@ -180,7 +180,7 @@ impl Opener {
             }
             let exists = is_new || directory.has_replica(key.id)?;
             // A failure to write the mark is tolerated, so that a full disk does not prevent reads.
-            if exists && let Err(error) = directory.mark_unsettled(key) {
+            if exists && let Err(error) = directory.mark_dirty(key) {
                 tracing::debug!(%error, "cannot record that a replica is open");
             }
             Ok(exists)
@@ -288,7 +288,7 @@ impl Opener {
     pub(super) async fn mark_clean(&self, key: GroupKey) {
         self.inventory.forget(key);
         let directory = self.directory.clone();
-        blocking(move || directory.mark_settled(key)).await;
+        blocking(move || directory.mark_clean(key)).await;
     }
 
     /// Whether the files of the replica say that clients could reach its group.
@@ -314,7 +314,7 @@ impl Opener {
         let (table, inventory) = (Arc::clone(&self.table), Arc::clone(&self.inventory));
         let removed = blocking(move || {
             let trashed = directory.trash(key.id)?.filter(|_| is_purged);
-            directory.mark_settled(key);
+            directory.mark_clean(key);
             inventory.set_scrubbed_at(key, None);
             inventory.forget(key);
             table.handle(key, Event::Forgotten);

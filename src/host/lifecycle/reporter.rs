@@ -104,7 +104,7 @@ impl Reporter {
             self.inventory.sample(replica.key(), replica.database());
         }
         open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
-        // In this order, a scan or a repair that ends meanwhile cannot make a replica look settled.
+        // In this order, a scan or a repair that ends meanwhile cannot make a replica look clean.
         let has_current_inventory = self.inventory.is_current();
         let view = self.table.view();
         let report = Report {

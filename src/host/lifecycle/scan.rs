@@ -47,7 +47,7 @@ pub(crate) async fn scan(
             if is_first {
                 directory.follow_archive(&archive, &keys)?;
                 raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
-                for key in directory.unsettled()? {
+                for key in directory.dirty()? {
                     if keys.binary_search(&key).is_ok()
                         && let Some(finding) = directory.finding(key)
                     {

@@ -60,7 +60,8 @@ pub(crate) enum Answer {
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Decision {
     /// Whether all members have all commits, the archive has them too, and no check fails.
-    is_settled: bool,
+    #[serde(rename = "is_settled")]
+    is_clean: bool,
     /// The URL of the leader's archive, and the index that it reaches.
     archived: Option<(String, u64)>,
 }
@@ -191,7 +192,7 @@ impl Sleep {
                 .iter()
                 .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
         let decision = Decision {
-            is_settled: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+            is_clean: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
                 && replica.is_drained()
                 && self.has_listed_voters(replica)
                 && !self.inventory.has_problem(key),
@@ -233,7 +234,7 @@ impl Sleep {
     ) {
         let database = leader.database();
         database.admin().compact().await;
-        lock.release(agreement(decision.is_settled));
+        lock.release(agreement(decision.is_clean));
         // On a slow disk the close outlasts the lease, and the followers would elect another
         // leader.
         let _ = timeout(
@@ -256,7 +257,7 @@ impl Sleep {
     }
 
     /// Whether the members are the nodes that the catalog lists, and all vote. The status assumes
-    /// that of a settled group.
+    /// that of a clean group.
     fn has_listed_voters(&self, replica: &OpenReplica) -> bool {
         let group = replica.database().group();
         let record = self.catalog.by_uuid(replica.key().uuid);
@@ -366,13 +367,13 @@ impl Sleep {
         });
         database.admin().compact().await;
         // The leader may not have polled this replica since its problem arose.
-        let is_settled = decision.is_settled && !self.inventory.has_problem(proposal.key);
-        lock?.release(agreement(is_settled));
+        let is_clean = decision.is_clean && !self.inventory.has_problem(proposal.key);
+        lock?.release(agreement(is_clean));
         replica.wait_closed().await;
         Some(())
     }
 
-    /// Tries to close a group whose place a follower needs. Serves `Evict` and `Displace`.
+    /// Tries to close a group for a follower that is full. Serves `Evict` and `Displace`.
     pub(crate) async fn evict(&self, key: GroupKey, reason: SleepReason) {
         if let Some(replica) = self.table.get(key) {
             let _ = self.lead(&replica, reason).await;

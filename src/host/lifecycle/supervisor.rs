@@ -188,7 +188,7 @@ impl Supervisor {
             return;
         }
         let mut health = database.monitor().health();
-        // The leader also needs the problems of its followers, to keep the group unsettled.
+        // The leader also needs the problems of its followers, to keep the group dirty.
         if !database.is_leader() {
             health
                 .findings

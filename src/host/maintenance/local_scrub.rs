@@ -1,6 +1,6 @@
 //! Scrubs this node's replicas, on request, once a week, and when they are overdue.
 //!
-//! A sleeping replica is read in place. It is woken only if it is large, unsettled or corrupt. Its
+//! A sleeping replica is read in place. It is woken only if it is large, dirty or corrupt. Its
 //! opening then decides whether it can be repaired, or is broken and must be replaced.
 
 use std::sync::Arc;
@@ -119,8 +119,8 @@ impl LocalScrub {
         }
     }
 
-    /// Reads a replica if it sleeps and has settled, and returns whether that was a whole scrub. A
-    /// finding makes the replica unsettled, so that it wakes for its repair.
+    /// Reads a replica if it sleeps and is clean, and returns whether that was a whole scrub. A
+    /// finding makes the replica dirty, so that it wakes for its repair.
     async fn verify_asleep(&self, key: GroupKey, depth: Depth) -> bool {
         let Ok(lock) = self.table.lock(key, Need::Files).await else {
             return false;
@@ -138,7 +138,7 @@ impl LocalScrub {
             let _lock = lock;
             let dir = directory.replica(key.id);
             // The inventory reports a missing replica, which on a new disk is no corruption.
-            if directory.is_unsettled(key) || matches!(dir.try_exists(), Ok(false)) {
+            if directory.is_dirty(key) || matches!(dir.try_exists(), Ok(false)) {
                 return false;
             }
             let verified = scrub_files::verify_closed(&dir, key.id, depth);

@@ -27,7 +27,7 @@ pub(crate) struct Reviewer {
     table: Arc<ReplicaTable>,
     /// `None` without an archive.
     operations: Option<Arc<dyn Operations>>,
-    /// How many reviews run at once. Each takes a place that clients may need.
+    /// How many reviews run at once. Each takes capacity that clients may need.
     reviews_max: usize,
     /// Since when the nodes have seen different archives.
     differ_since: Mutex<Option<Instant>>,
@@ -194,7 +194,7 @@ impl Reviewer {
                 self.nodes.list().0.keys().cloned().collect()
             }
             Some(record) if record.key().is_some() => record.holders().cloned().collect(),
-            // A group that is founded later starts with a look at the archive.
+            // A group that is bootstrapped later starts with a look at the archive.
             _ => return true,
         };
         let nodes = self.nodes.list();

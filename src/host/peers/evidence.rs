@@ -4,7 +4,7 @@
 //! indexes can therefore not be compared. Instead, each replica also names the indexes that it had
 //! [`RECENT`] ago. These are *due*: every other replica, and the archive, must have reached them.
 //!
-//! A replica that sleeps and is settled has no entry, because nothing is due in its group.
+//! A replica that sleeps and is clean has no entry, because nothing is due in its group.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use replica::Database;
 /// How long evidence stays valid. The promises allow 10 s, which includes asking and answering.
 pub(crate) const RECENT: Duration = Duration::from_secs(8);
 
-/// A replica that is open, is unsettled, or has only just settled. The default value stands for one
-/// that is unsettled, and has not been open since the node started.
+/// A replica that is open, is dirty, or has only just become clean. The default value stands for
+/// one that is dirty, and has not been open since the node started.
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(crate) struct ReplicaEvidence {
     pub(crate) raft_id: Option<u64>,
@@ -52,7 +52,7 @@ pub(crate) struct Indexes {
     pub(crate) commit: u64,
 }
 
-/// The recent states of one replica. The history continues while the replica sleeps unsettled.
+/// The recent states of one replica. The history continues while the replica sleeps dirty.
 #[derive(Default)]
 pub(crate) struct History {
     /// The fields that do not depend on the time.
@@ -61,8 +61,8 @@ pub(crate) struct History {
     samples: VecDeque<(Instant, Indexes)>,
     /// Since when the replica has known what is committed.
     known_since: Option<Instant>,
-    /// Whether the replica was settled until `known_since`.
-    was_settled: bool,
+    /// Whether the replica was clean until `known_since`.
+    was_clean: bool,
     /// When the replica has opened or last had a leader, or `None` while it is closed.
     led_at: Option<Instant>,
     has_unarchived_commit: bool,
@@ -71,9 +71,9 @@ pub(crate) struct History {
 
 impl History {
     /// Starts over from a state that all replicas and the archive have.
-    pub(crate) fn mark_settled(&mut self) {
+    pub(crate) fn mark_clean(&mut self) {
         self.known_since = Some(Instant::now());
-        self.was_settled = true;
+        self.was_clean = true;
         self.unarchived_since = None;
     }
 
@@ -82,9 +82,9 @@ impl History {
         self.latest.is_leader = false;
     }
 
-    /// Whether the replica was settled less than [`RECENT`] ago.
-    pub(crate) fn has_just_settled(&self) -> bool {
-        self.was_settled && self.known_since.is_some_and(is_recent)
+    /// Whether the replica was clean less than [`RECENT`] ago.
+    pub(crate) fn is_newly_clean(&self) -> bool {
+        self.was_clean && self.known_since.is_some_and(is_recent)
     }
 
     pub(crate) const fn is_open(&self) -> bool {
@@ -147,14 +147,14 @@ impl History {
     pub(crate) fn evidence(&self) -> ReplicaEvidence {
         // The first sample after the deadline is used, so that a gap errs on the strict side.
         let due = match self.samples.iter().find(|(at, _)| is_recent(*at)) {
-            _ if self.has_just_settled() => Indexes::default(),
+            _ if self.is_newly_clean() => Indexes::default(),
             Some((_, indexes)) => *indexes,
             None => self.indexes(),
         };
         ReplicaEvidence {
             unarchived_for: self.unarchived_since.map(|since| since.elapsed()),
             due: self.known_since.map(|_| due),
-            is_provisional: !self.was_settled && self.known_since.is_none_or(is_recent),
+            is_provisional: !self.was_clean && self.known_since.is_none_or(is_recent),
             is_open: self.is_open(),
             is_leaderless: self.led_at.is_some_and(|at| !is_recent(at)),
             ..self.latest.clone()

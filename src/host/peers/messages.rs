@@ -76,7 +76,7 @@ calls! {
     Evict, Control, Evict => ();
     Displace, Control, Displace => ();
     Prepare, Control, Prepare => u64;
-    Found, Control, Founding => u64;
+    Found, Control, Bootstrap => u64;
     FoundCatalog, Control, FoundCatalog => ();
     Discard, Control, Discard => ();
     Move, Control, Move => Option<String>;
@@ -130,14 +130,14 @@ pub(crate) struct Displace(pub(crate) GroupKey, pub(crate) Duration);
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Prepare(pub(crate) GroupKey);
 
-/// Asks the leader of the default database to found the catalog if there is none, or in a recovery
-/// to replace a catalog that has lost its quorum.
+/// Asks the leader of the default database to bootstrap the catalog if there is none, or in a
+/// recovery to replace a catalog that has lost its quorum.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct FoundCatalog {
     pub(crate) is_recovery: bool,
 }
 
-/// Has a node remove its replica of a catalog whose founding has failed. The catalog has no record
+/// Has a node remove its replica of a catalog whose bootstrap has failed. The catalog has no record
 /// that could hold a tombstone for that replica.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Discard(pub(crate) GroupKey);
@@ -262,10 +262,10 @@ pub(crate) enum Purpose {
     Maintenance,
 }
 
-/// The plan for a new group, and the request that has a node found that group. The request is never
-/// sent twice. The response is the log index of the initial data.
+/// The plan for a new group, and the request that has a node bootstrap that group. The request is
+/// never sent twice. The response is the log index of the initial data.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Founding {
+pub(crate) struct Bootstrap {
     pub(crate) key: GroupKey,
     pub(crate) source: Source,
     /// The voters. The first fetches the data, and is the first leader.
@@ -335,7 +335,7 @@ pub(crate) struct Evidence {
     /// The Raft IDs of the members that do not respond to the node.
     pub(crate) unreachable: Vec<u64>,
     /// Whether the node has recently compared its directories with an up-to-date catalog. Only then
-    /// is a replica settled if it is neither broken nor in `replicas`.
+    /// is a replica clean if it is neither broken nor in `replicas`.
     pub(crate) has_current_inventory: bool,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
     /// The replicas that are not asleep and clean. Release 0.4 does not send this.
@@ -343,7 +343,7 @@ pub(crate) struct Evidence {
     pub(crate) states: Option<BTreeMap<GroupId, ReplicaStatus>>,
     /// `None` until the node has read when its replicas were scrubbed.
     pub(crate) scrubs: Option<ScrubAges>,
-    /// The open groups, if they take all of the node's places.
+    /// The open groups, if they reach `-database-max-open`.
     pub(crate) occupants: Option<Vec<GroupId>>,
     #[serde(default)]
     pub(crate) capacity: Capacity,
@@ -476,7 +476,7 @@ mod tests {
             &json!({"Evict": [group, {"secs": 2, "nanos": 3}]}),
         );
         assert_encoding(
-            &Founding {
+            &Bootstrap {
                 key,
                 source: Source::Empty,
                 nodes: vec!["n".to_owned()],

@@ -70,7 +70,7 @@ impl Restorer {
         if name != DEFAULT_NAME {
             let record = self
                 .catalog
-                .founded(self.catalog.current(name).await?.uuid)
+                .bootstrapped(self.catalog.current(name).await?.uuid)
                 .await?;
             let nodes = self.nodes.list();
             let holder = record
@@ -111,7 +111,10 @@ impl Restorer {
         let guard = match source {
             Some(uuid) => Some(
                 self.table
-                    .wake(&*self.catalog.founded(uuid).await?, Purpose::Maintenance)
+                    .wake(
+                        &*self.catalog.bootstrapped(uuid).await?,
+                        Purpose::Maintenance,
+                    )
                     .await?,
             ),
             None => None,

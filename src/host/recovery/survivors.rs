@@ -131,7 +131,7 @@ impl Survivors {
         let history = read_history(Database::clone(&guard), request.sought).await;
         let history = history.map_err(|error| unusable(error.into()))?;
         if !may_have_quorum {
-            // No leader will close the replica, and the next recovery may need its place.
+            // No leader will close the replica, and the next recovery may need the capacity.
             let replica = guard.into_replica();
             self.table
                 .abandon_if(&replica, || !replica.has_guards())

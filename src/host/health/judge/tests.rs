@@ -23,7 +23,7 @@ enum Change {
     NonVoter(u64),
     CannotReach(u64, u64),
     NoInventory(u64),
-    /// Another group takes the node's last place, and whether a client pins it there.
+    /// Another group fills the node, and whether a client pins it there.
     Full(u64, bool),
     ElectionSeconds(u64, u64),
     Critical(u64, Check),
@@ -31,7 +31,7 @@ enum Change {
     CriticalIn(u64, Check, &'static str),
     NotRun(u64, Check),
     NewerCheck(u64),
-    /// No node has evidence of the group, because it is settled.
+    /// No node has evidence of the group, because it is clean.
     Asleep,
     NoEntry(u64),
     Corrupt(u64),
