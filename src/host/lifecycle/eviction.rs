@@ -41,6 +41,8 @@ impl Policy {
     pub(crate) const DRAIN_TIME: Duration = Duration::from_millis(600);
     /// A close that takes longer waits for a disk or a peer, and does not hold up the next.
     const SLOW_CLOSE: Duration = Duration::from_millis(250);
+    /// A close that takes this long may never free its capacity.
+    const HUNG_CLOSE: Duration = Duration::from_secs(5);
     /// The limit of concurrent attempts to sleep. Each syncs several files on every replica.
     const CLOSES_MAX: usize = 8;
     /// One database in use closes at a time for this many queued replicas.
@@ -76,7 +78,6 @@ impl Policy {
 pub(crate) struct Demand {
     /// Includes the replicas that are opening or closing.
     pub(crate) open: usize,
-    pub(crate) closing: usize,
     pub(crate) queued: usize,
     /// For how long replicas have been queued without any opening within the limit.
     pub(crate) starved_for: Duration,
@@ -357,23 +358,27 @@ impl UsageLog {
 
 type Candidates<'a> = Vec<(GroupKey, &'a UsageLog)>;
 
-/// Chooses the replicas that try to sleep now.
+/// Chooses the replicas that try to sleep now. `closes` has the age of each running close.
 pub(super) fn choose(
     policy: &Policy,
     now: Instant,
     demand: Demand,
     sync_allowance: Duration,
+    closes: &[Duration],
     mut open: Candidates<'_>,
 ) -> Vec<(GroupKey, SleepReason)> {
     let ages = open.iter().filter_map(|(_, log)| match log.attempt {
         Attempt::RunningSince(start) => Some(now - start),
         _ => None,
     });
-    let running = ages.clone().count() + demand.closing;
-    let mut recent = ages.filter(|age| *age < Policy::SLOW_CLOSE).count();
-    if demand.starved_for < Policy::SLOW_CLOSE {
-        recent += demand.closing;
-    }
+    let ages = ages.chain(
+        closes
+            .iter()
+            .copied()
+            .filter(|age| *age < Policy::HUNG_CLOSE),
+    );
+    let running = ages.clone().count();
+    let recent = ages.filter(|age| *age < Policy::SLOW_CLOSE).count();
     open.retain(|(_, log)| log.may_attempt(now));
 
     // Closing a replica during a slow election would make the group start over. An election may
@@ -392,9 +397,7 @@ pub(super) fn choose(
         .collect();
 
     if demand.starved_for > Policy::DISPLACE_AFTER {
-        // A close that hangs frees nothing, so it does not count here.
-        let attempts = running - demand.closing;
-        chosen.extend(displace(now, demand, open).take(demand.queued.saturating_sub(attempts)));
+        chosen.extend(displace(now, demand, open).take(demand.queued.saturating_sub(running)));
     } else {
         // A database in use will soon wake again, which costs as much as dozens of writes. Few of
         // those close at a time, so that requests gather at each sleeping one and share its wake.
@@ -476,42 +479,40 @@ fn displace(
 mod tests {
     use super::*;
 
-    /// How many of 80 idle replicas yield to `queued` others, beside an attempt of the given age.
-    fn evicted(queued: usize, attempt_ms: Option<u64>, idle_seconds: u64) -> usize {
+    /// How many of 80 idle replicas yield to `queued` others, which are as old as a running close.
+    fn evicted(queued: usize, close_ms: Option<u64>, idle_seconds: u64) -> usize {
         let policy = Policy {
             open_max: 80,
             sleep_after: Duration::MAX,
             election_timeout: Duration::ZERO,
         };
-        let start = Instant::now();
-        let mut log = UsageLog::new(start);
+        let now = Instant::now();
+        let mut log = UsageLog::new(now);
         log.usage.activity = Activity::Idle(Duration::from_secs(idle_seconds));
         log.usage.has_leader = true;
-        let mut logs = [log; 80];
-        if attempt_ms.is_some() {
-            logs[0].begin_attempt(start);
-        }
-        let now = start + Duration::from_millis(attempt_ms.unwrap_or(0));
-        let open = logs.iter().map(|log| (GroupKey::generate(1.into()), log));
+        let open = vec![(GroupKey::generate(1.into()), &log); 80];
+        let close = close_ms.map(Duration::from_millis);
         let demand = Demand {
             open: 80,
             queued,
-            ..Demand::default()
+            starved_for: close.unwrap_or_default(),
         };
-        choose(&policy, now, demand, Duration::ZERO, open.collect()).len()
+        choose(&policy, now, demand, Duration::ZERO, close.as_slice(), open).len()
     }
 
     #[test]
     fn only_unused_databases_close_for_spare_capacity() {
-        assert_eq!(
-            (evicted(0, None, 2), evicted(0, None, 10)),
-            (0, Policy::CLOSES_MAX)
-        );
+        assert_eq!((evicted(0, None, 2), evicted(0, None, 10)), (0, 8));
     }
 
     #[test]
     fn databases_in_use_close_few_at_a_time_unless_closing_is_slow() {
         assert_eq!((evicted(1, None, 2), evicted(24, None, 2)), (1, 3));
-        assert_eq!((evicted(8, Some(20), 2), evicted(8, Some(1000), 2)), (0, 1));
+        assert_eq!((evicted(8, Some(20), 2), evicted(8, Some(900), 2)), (0, 1));
+    }
+
+    #[test]
+    fn queued_replica_displaces_one_other_unless_that_hangs() {
+        assert_eq!([2000, 6000].map(|age| evicted(1, Some(age), 2)), [0, 1]);
     }
 }

@@ -133,7 +133,14 @@ impl Inventory {
         for (key, replica) in view {
             match (replica.state, replica.condition) {
                 (_, Condition::Broken) => drop(replicas.remove(&key.id)),
-                (_, Condition::Suspect) | (State::Closing(Condition::Suspect), _) => {
+                (_, Condition::Suspect)
+                | (
+                    State::Closing {
+                        condition: Condition::Suspect,
+                        ..
+                    },
+                    _,
+                ) => {
                     replicas.insert(key.id, ReplicaEvidence::default());
                 }
                 (_, Condition::Dirty) => _ = replicas.entry(key.id).or_default(),

@@ -65,8 +65,11 @@ pub(crate) enum State {
         /// Set if the replica must close whatever the decision is.
         must_close: Option<Condition>,
     },
-    /// The replica will have this condition, unless closing it reveals a worse one.
-    Closing(Condition),
+    Closing {
+        since: Instant,
+        /// The replica will have this condition, unless closing it reveals a worse one.
+        condition: Condition,
+    },
     /// One task has the files of the closed replica to itself.
     Locked,
 }
@@ -279,11 +282,10 @@ impl Machine {
             match state {
                 State::Asleep | State::Throttled { .. } | State::Locked => {}
                 State::Queued { .. } => demand.queued += 1,
-                State::Opening(_) | State::Open(_) | State::Proposing { .. } => demand.open += 1,
-                State::Closing(_) => {
-                    demand.open += 1;
-                    demand.closing += 1;
-                }
+                State::Opening(_)
+                | State::Open(_)
+                | State::Proposing { .. }
+                | State::Closing { .. } => demand.open += 1,
             }
         }
         assert!(demand.open <= self.policy.open_max + RESERVE);
@@ -390,12 +392,12 @@ impl Machine {
                 log.end_attempt(now, objection);
             }
             (State::Open(_), Event::Failed | Event::Withdrawn) => {
-                entry.state = self.close(key, condition_after(event), true);
+                entry.state = self.close(now, key, condition_after(event), true);
             }
             (State::Proposing { must_close, .. }, Event::Failed | Event::Withdrawn) => {
                 *must_close = Some(condition_after(event)).max(*must_close);
             }
-            (State::Closing(condition), Event::Failed) => {
+            (State::Closing { condition, .. }, Event::Failed) => {
                 *condition = condition_after(event).max(*condition);
             }
             (
@@ -412,26 +414,38 @@ impl Machine {
                 Event::Agreed(_) | Event::Abandoned | Event::Unlocked,
             ) => {
                 let condition = condition_after(event).max(must_close.unwrap_or(Condition::Clean));
-                entry.state = self.close(key, condition, !matches!(event, Event::Agreed(_)));
+                entry.state = self.close(now, key, condition, !matches!(event, Event::Agreed(_)));
             }
-            (State::Closing(expected), Event::Closed(found)) => {
-                entry.state = self.finish_closing(now, key, *expected, found);
+            (State::Closing { condition, .. }, Event::Closed(found)) => {
+                entry.state = self.finish_closing(now, key, *condition, found);
             }
             (State::Locked, Event::Unlocked) => entry.state = State::Asleep,
             // These events can be overtaken by a change of the state.
             (_, Event::Awaited)
-            | (State::Closing(_), Event::Postponed(_) | Event::Declined(_) | Event::Withdrawn) => {}
+            | (
+                State::Closing { .. },
+                Event::Postponed(_) | Event::Declined(_) | Event::Withdrawn,
+            ) => {}
             (state, event) => unreachable!("{event:?} in the state {state:?}"),
         }
     }
 
-    fn close(&mut self, key: GroupKey, condition: Condition, is_alone: bool) -> State {
+    fn close(
+        &mut self,
+        now: Instant,
+        key: GroupKey,
+        condition: Condition,
+        is_alone: bool,
+    ) -> State {
         assert!(
             !is_alone || condition > Condition::Clean,
             "only a whole group can be clean"
         );
         self.actions.push((key, Action::Close { is_alone }));
-        State::Closing(condition)
+        State::Closing {
+            since: now,
+            condition,
+        }
     }
 
     fn finish_closing(
@@ -476,7 +490,9 @@ impl Machine {
                     entry.state = State::Throttled { since: now };
                 }
             }
-            State::Open(_) if is_removed => entry.state = self.close(key, Condition::Dirty, true),
+            State::Open(_) if is_removed => {
+                entry.state = self.close(now, key, Condition::Dirty, true)
+            }
             State::Open(log) => {
                 entry.waiters.retain(|waiter| {
                     let admission = waiter
@@ -621,9 +637,19 @@ impl Machine {
         let open = self
             .states()
             .filter_map(|(key, state)| Some((key, state.log()?)));
-        for (key, reason) in
-            eviction::choose(&self.policy, now, demand, sync_allowance, open.collect())
-        {
+        let closes = Vec::from_iter(self.states().filter_map(|(_, state)| match state {
+            State::Closing { since, .. } => Some(now - *since),
+            _ => None,
+        }));
+        let chosen = eviction::choose(
+            &self.policy,
+            now,
+            demand,
+            sync_allowance,
+            &closes,
+            open.collect(),
+        );
+        for (key, reason) in chosen {
             if let Some(Entry {
                 state: State::Open(log),
                 ..
@@ -733,7 +759,7 @@ impl State {
             Self::Opening(_) => "opening",
             Self::Open(_) => "open",
             Self::Proposing { .. } => "proposing",
-            Self::Closing(_) => "closing",
+            Self::Closing { .. } => "closing",
             Self::Locked => "locked",
         }
     }
@@ -749,7 +775,7 @@ impl State {
     pub(crate) const fn has_replica(&self) -> bool {
         matches!(
             self,
-            Self::Open(_) | Self::Proposing { .. } | Self::Closing(_)
+            Self::Open(_) | Self::Proposing { .. } | Self::Closing { .. }
         )
     }
 }
