@@ -510,7 +510,15 @@ impl Machine {
                     };
                 }
             }
-            _ => {}
+            State::Throttled { .. } => {
+                self.reject(key, entry, Rejection::Asleep, |need| need == Need::Proposal);
+            }
+            // A hung opening must not keep other groups from waking.
+            State::Queued { .. } | State::Opening(_) | State::Closing { .. } => {
+                let is_wanted = entry.needs().any(|need| matches!(need, Need::Group(_)));
+                entry.is_waking_group &= is_wanted;
+            }
+            State::Proposing { .. } | State::Locked => {}
         }
         // A peer has had its own turn, and already holds capacity for the group.
         if matches!(entry.state, State::Throttled { .. })

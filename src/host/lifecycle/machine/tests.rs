@@ -430,6 +430,23 @@ impl Model {
 const REPAIR: Need = Need::Replica(Purpose::Maintenance, IfBroken::Replace);
 
 #[test]
+fn throttled_replica_holds_up_no_leader_and_outlasts_a_hung_opening() {
+    let Model {
+        machines: [mut machine, ..],
+        now,
+        ..
+    } = Model::new(0);
+    let mut handle = |group, event| machine.handle(now, key(group), event);
+    let wanted = |id| Event::Wanted(WaiterId(id), Need::Group(Purpose::Client));
+    handle(0, wanted(0));
+    assert_eq!(handle(1, wanted(1)), []);
+    let actions = handle(1, Event::Wanted(WaiterId(2), Need::Proposal));
+    assert_eq!(actions[0].1, Action::Reject(WaiterId(2), Rejection::Asleep));
+    let actions = handle(0, Event::Cancelled(WaiterId(0)));
+    assert_eq!(actions[0], (key(1), Action::WakePeers(Purpose::Client)));
+}
+
+#[test]
 fn model_keeps_its_invariants_in_10_000_schedules() {
     let only = std::env::var("WAL_SEED")
         .ok()
