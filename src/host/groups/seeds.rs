@@ -158,7 +158,7 @@ impl Seeds {
     /// Extracts the database from this node's replica of a group without a quorum. The extraction
     /// works on a copy, so that the replica remains valid if the recovery is abandoned.
     async fn salvage(&self, old: GroupKey, dir: &Path) -> Result<Data> {
-        let lock = self.table.lock(old, Need::Removal).await?;
+        let lock = self.table.lock(old, Need::Takeover).await?;
         let mut config = self.opener.config_of(old.id);
         let original = std::mem::replace(&mut config.data_dir, dir.to_owned());
         blocking(move || {

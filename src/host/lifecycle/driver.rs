@@ -39,13 +39,13 @@ impl Driver {
     pub(crate) async fn run(self: Arc<Self>, mut jobs: mpsc::UnboundedReceiver<Job>) {
         let performing = async {
             while let Some(job @ (key, action, _)) = jobs.recv().await {
-                let is_bulk = match action {
-                    Action::Open(_) => {
-                        key.uuid != DatabaseId::CATALOG
-                            && self.table.demand().open > BESIDE_ENDPOINT_MAX
-                    }
-                    _ => action == Action::Rewake,
-                };
+                if action == Action::Rewake {
+                    self.rewake(key);
+                    continue;
+                }
+                let is_bulk = matches!(action, Action::Open(_))
+                    && key.uuid != DatabaseId::CATALOG
+                    && self.table.demand().open > BESIDE_ENDPOINT_MAX;
                 let tasks = if is_bulk {
                     &self.bulk_tasks
                 } else {
@@ -90,7 +90,6 @@ impl Driver {
                     .await;
             }
             (Action::AwaitPeers, Some(replica)) => self.await_peers(&replica).await,
-            (Action::Rewake, None) => self.rewake(key).await,
             _ => unreachable!("{action:?} does not fit the state of the replica"),
         }
     }
@@ -118,8 +117,9 @@ impl Driver {
         );
     }
 
-    /// Wakes a group that has work left, if that can be done now.
-    async fn rewake(&self, key: GroupKey) {
+    /// Wakes a group that has work left, if that can be done now. While a node is down, most
+    /// cannot.
+    fn rewake(self: &Arc<Self>, key: GroupKey) {
         let nodes = self.nodes.list();
         let is_urgent =
             self.table.condition(key) == Condition::Suspect || self.inventory.needs_leader(key);
@@ -134,9 +134,12 @@ impl Driver {
         let Some(record) = record else {
             return self.table.handle(key, Event::Deferred);
         };
-        if let Ok(guard) = self.table.wake(&record, Purpose::Maintenance).await {
-            self.await_health_check(guard);
-        }
+        let this = Arc::clone(self);
+        self.tasks.spawn("wake a dirty replica", async move {
+            if let Ok(guard) = this.table.wake(&record, Purpose::Maintenance).await {
+                this.await_health_check(guard);
+            }
+        });
     }
 
     /// Opens this node's replica because another node is waking the group. Serves [`Wake`].

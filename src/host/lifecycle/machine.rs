@@ -14,25 +14,35 @@
 //!  |      |  |                          Open ------------------------> Proposing
 //!  |      |  |                            | ^-----------------------------' |
 //!  |      |  |       Failed, Withdrawn,   |             Unlocked            | Agreed,
-//!  |      |  |       Wanted(Removal)      v                                 | Abandoned
+//!  |      |  |       Wanted(Takeover)     v                                 | Abandoned
 //!  |      |  '------------------------ Closing <----------------------------'
 //!  |      |       Closed, not clean       |
-//!  |      | Wanted(Files | Removal)       | Closed, clean
+//!  |      | Wanted(Files | Takeover)      | Closed, clean
 //!  |      v                               |
 //!  '--- Locked <--------------------------'
 //!   Unlocked
 //! ```
 //!
-//! A throttled or queued replica returns to `Asleep` when its waiters have gone, or for a removal.
-//! Besides its [`State`], a closed replica has a [`Condition`], which says whether it must wake
-//! again. [`Machine::handle_timeout`] starts those wakes, and the proposals to sleep.
+//! The diagram omits three edges. A throttled or queued replica returns to `Asleep` when its
+//! waiters have gone, or for `Wanted(Takeover)`. `Wanted(Replica)` ends the throttling. `Unlocked`
+//! leads from `Proposing` to `Closing` if the replica has failed or was withdrawn meanwhile. Events
+//! move a replica in `transition`, its waiters in `serve_waiters`, and free capacity in `dispatch`.
 //!
-//! An open replica stays awake for the [`AwakeReason`] that [`Machine::awake_reason`] gives: it is
-//! in use, was used within `sleep_after`, has no leader, or its group has declined to sleep.
+//! Besides its [`State`], a replica has the [`Condition`] in which it last closed. A broken one
+//! rejects its waiters. [`Machine::handle_timeout`] wakes the dirty and suspect ones, and has idle
+//! ones propose to sleep. Each member of the group then asks for `Proposing`.
+//!
+//! A replica stays awake ([`Machine::awake_reason`]) while:
+//!
+//! * a request, a transaction, a statement, a load, a mount or maintenance uses it on any node;
+//! * its last use is within `sleep_after`, unless another replica needs the capacity;
+//! * its leader waits for the archive or for a follower, or its open files are the last copy;
+//! * it has no leader, until it has been an idle orphan for some seconds.
 //!
 //! A group needs capacity on several nodes, and cannot sleep before it has a leader. Nodes could
 //! thus fill up with groups that each wait for another node. A small *reserve* above the limit
-//! prevents that deadlock. Only a replica that an open peer awaits may use it.
+//! prevents that deadlock. Only a replica that an open peer awaits, or creates, may use it. The
+//! catalog counts toward no limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -109,7 +119,7 @@ pub(crate) enum Need {
     /// The state `Locked`, unless the replica is open.
     Files,
     /// The state `Locked`, for which an open replica is closed.
-    Removal,
+    Takeover,
 }
 
 /// Identifies a request until it is admitted, rejected or cancelled.
@@ -145,7 +155,7 @@ pub(crate) enum Event {
     Closed(Condition),
     /// A look at the files has found this. An open replica knows better.
     Scanned(Condition),
-    /// An [`Action::Rewake`] is futile for now.
+    /// An [`Action::Rewake`] is futile for now, so the next replica gets its turn.
     Deferred,
     /// The replica was removed, or the catalog no longer expects it here.
     Forgotten,
@@ -198,7 +208,7 @@ pub(crate) enum Rejection {
 /// The states of all replicas of one node. A clean, sleeping replica has no entry.
 pub(crate) struct Machine {
     policy: Policy,
-    /// The replicas that are not asleep. Only these are ever scanned.
+    /// The replicas that are not asleep. No event visits any others.
     active: BTreeMap<GroupKey, Entry>,
     unclean: BTreeMap<GroupKey, Unclean>,
     /// The dirty and suspect replicas, by the time of their next wake.
@@ -259,9 +269,16 @@ impl Machine {
             .map_or(Condition::Clean, |unclean| unclean.condition)
     }
 
-    /// The replicas that are not asleep, and then those that are not clean.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = GroupKey> {
-        self.active.keys().chain(self.unclean.keys()).copied()
+    /// The replicas that are not asleep, and then the unclean ones in `condition` or a worse one.
+    pub(crate) fn keys(&self, condition: Condition) -> impl Iterator<Item = GroupKey> {
+        let unclean = self
+            .unclean
+            .iter()
+            .filter(move |(_, unclean)| unclean.condition >= condition);
+        self.active
+            .keys()
+            .chain(unclean.map(|(key, _)| key))
+            .copied()
     }
 
     /// Why a replica does not sleep, if it is open.
@@ -351,7 +368,7 @@ impl Machine {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "is the table of transitions")]
+    #[expect(clippy::too_many_lines, reason = "is one table")]
     fn transition(&mut self, now: Instant, key: GroupKey, entry: &mut Entry, event: Event) {
         match (&mut entry.state, event) {
             (_, Event::Wanted(id, need)) => entry.waiters.push(Waiter {
@@ -468,9 +485,9 @@ impl Machine {
 
     /// Makes the transitions that follow from the waiters alone.
     fn serve_waiters(&mut self, now: Instant, key: GroupKey, entry: &mut Entry) {
-        let is_removed = entry.needs().any(|need| need == Need::Removal);
+        let is_taken_over = entry.needs().any(|need| need == Need::Takeover);
         if matches!(entry.state, State::Throttled { .. } | State::Queued { .. })
-            && (is_removed || entry.if_broken().is_none())
+            && (is_taken_over || entry.if_broken().is_none())
         {
             entry.state = State::Asleep;
         }
@@ -484,13 +501,13 @@ impl Machine {
                     let fails = |need: Need| need.if_broken() == Some(IfBroken::Fail);
                     self.reject(key, entry, Rejection::Broken, fails);
                 }
-                if self.grant(key, entry, &[Need::Files, Need::Removal]) {
+                if self.grant(key, entry, &[Need::Files, Need::Takeover]) {
                     entry.state = State::Locked;
                 } else if !entry.waiters.is_empty() {
                     entry.state = State::Throttled { since: now };
                 }
             }
-            State::Open(_) if is_removed => {
+            State::Open(_) if is_taken_over => {
                 entry.state = self.close(now, key, Condition::Dirty, true)
             }
             State::Open(log) => {
@@ -793,7 +810,7 @@ impl Need {
     pub(crate) const fn purpose(self) -> Option<Purpose> {
         match self {
             Self::Group(purpose) | Self::Replica(purpose, _) => Some(purpose),
-            Self::Proposal | Self::Files | Self::Removal => None,
+            Self::Proposal | Self::Files | Self::Takeover => None,
         }
     }
 
@@ -801,7 +818,7 @@ impl Need {
         match self {
             Self::Group(_) => Some(IfBroken::Fail),
             Self::Replica(_, if_broken) => Some(if_broken),
-            Self::Proposal | Self::Files | Self::Removal => None,
+            Self::Proposal | Self::Files | Self::Takeover => None,
         }
     }
 }

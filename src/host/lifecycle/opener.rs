@@ -155,6 +155,8 @@ impl Opener {
             }
             Err(error) if ClaimedDirectory::is_corrupt(&error) => {
                 tracing::info!(%error, "this node has no intact replica");
+                // The status must not wait for the finding to be synced.
+                self.table.handle(key, Event::Scanned(Condition::Broken));
                 inventory.forget(key);
                 let directory = self.directory.clone();
                 let finding = describe_corruption(&error);
@@ -309,7 +311,7 @@ impl Opener {
                 "a cancelled statement still runs",
             ));
         }
-        let lock = self.table.lock(key, Need::Removal).await?;
+        let lock = self.table.lock(key, Need::Takeover).await?;
         let directory = self.directory.clone();
         let (table, inventory) = (Arc::clone(&self.table), Arc::clone(&self.inventory));
         let removed = blocking(move || {

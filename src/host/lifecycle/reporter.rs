@@ -106,7 +106,7 @@ impl Reporter {
         open.retain(|replica| replica.key().uuid != DatabaseId::CATALOG);
         // In this order, a scan or a repair that ends meanwhile cannot make a replica look clean.
         let has_current_inventory = self.inventory.is_current();
-        let view = self.table.view();
+        let view = self.table.view(Condition::Dirty);
         let report = Report {
             problems: self.inventory.problems(),
             ..self.report_on(&view)
@@ -195,7 +195,7 @@ impl Reporter {
     }
 
     pub(crate) fn report(&self) -> Report {
-        self.report_on(&self.table.view())
+        self.report_on(&self.table.view(Condition::Broken))
     }
 
     fn report_on(&self, view: &BTreeMap<GroupKey, ReplicaView>) -> Report {

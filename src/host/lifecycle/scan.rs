@@ -64,7 +64,7 @@ pub(crate) async fn scan(
                 for (key, condition) in found {
                     table.handle(key, Event::Scanned(condition));
                 }
-                let view = table.view();
+                let view = table.view(Condition::Dirty);
                 for (key, replica) in &view {
                     if replica.condition == Condition::Broken
                         && catalog.held_by(*key, nodes.own()).is_none()

@@ -116,15 +116,18 @@ impl ReplicaTable {
         self.inner.lock().machine.demand(Instant::now())
     }
 
-    /// All replicas but those that are asleep and clean.
-    pub(crate) fn view(&self) -> BTreeMap<GroupKey, ReplicaView> {
+    /// The replicas that are not asleep, or are in the unclean `condition` or a worse one.
+    pub(crate) fn view(&self, condition: Condition) -> BTreeMap<GroupKey, ReplicaView> {
         let machine = &self.inner.lock().machine;
         let view = |key| ReplicaView {
             state: *machine.state(key),
             condition: machine.condition(key),
             awake_reason: machine.awake_reason(key),
         };
-        machine.keys().map(|key| (key, view(key))).collect()
+        machine
+            .keys(condition)
+            .map(|key| (key, view(key)))
+            .collect()
     }
 
     /// Whether the replica has closed, or has had no leader for [`Policy::LEADER_TIMEOUT`].

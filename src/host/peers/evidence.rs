@@ -1,4 +1,4 @@
-//! What a node reports about its replicas, from which `promises` derives the status.
+//! What a node reports about its replicas, from which the judge derives the status.
 //!
 //! Nodes answer at different moments, while databases are written, wake and sleep. Their current
 //! indexes can therefore not be compared. Instead, each replica also names the indexes that it had
@@ -17,7 +17,7 @@ use replica::Database;
 pub(crate) const RECENT: Duration = Duration::from_secs(8);
 
 /// A replica that is open, is dirty, or has only just become clean. The default value stands for
-/// one that is dirty, and has not been open since the node started.
+/// one that is suspect.
 #[derive(Clone, Default, Deserialize, Serialize)]
 pub(crate) struct ReplicaEvidence {
     pub(crate) raft_id: Option<u64>,
@@ -38,7 +38,7 @@ pub(crate) struct ReplicaEvidence {
     pub(crate) is_leaderless: bool,
     /// Whether the replica is open, and has not been idle for long enough to be evicted recently.
     pub(crate) is_pinned: bool,
-    /// The name of the pinned database, and what pins it.
+    /// The name of the pinned database, and what pins it. Release 0.4 sends only the flag.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) holder: Option<String>,
 }

@@ -91,7 +91,7 @@ impl Model {
             let at = (model.random.usize(..NODES), model.random.usize(..GROUPS));
             let step = match model.random.u8(..12) {
                 0 => Step::Want(Need::Files),
-                1 if model.faults_until.is_some() => Step::Want(Need::Removal),
+                1 if model.faults_until.is_some() => Step::Want(Need::Takeover),
                 2 => Step::Deliver(Event::Scanned(Condition::Suspect)),
                 _ => Step::Want(Need::Group(Purpose::Client)),
             };
@@ -157,7 +157,7 @@ impl Model {
         }
         assert_eq!(self.waiters.len(), 0, "a waiter got no reply");
         for machine in &self.machines {
-            assert_eq!(machine.keys().count(), 0);
+            assert_eq!(machine.keys(Condition::Dirty).count(), 0);
         }
     }
 
