@@ -122,8 +122,14 @@ impl LocalScrub {
     /// Reads a replica if it sleeps and is clean, and returns whether that was a whole scrub. A
     /// finding makes the replica dirty, so that it wakes for its repair.
     async fn verify_asleep(&self, key: GroupKey, depth: Depth) -> bool {
-        let Ok(lock) = self.table.lock(key, Need::Files).await else {
-            return false;
+        let lock = match timeout(LOCK_TIMEOUT, self.table.lock(key, Need::Files)).await {
+            Ok(Ok(lock)) => lock,
+            Ok(Err(_)) => return false,
+            // A replica that is slow to open must not delay the others. Its opening examines it.
+            Err(_) => {
+                self.table.handle(key, Event::Scanned(Condition::Suspect));
+                return false;
+            }
         };
         let record = self.catalog.by_uuid(key.uuid);
         if !record.is_some_and(|record| self.has_replica(&record) && record.key() == Some(key))
@@ -284,6 +290,7 @@ async fn paced(work: impl Future) {
 /// A week, and an hour for the visit.
 const OVERDUE_AFTER: Duration = Duration::from_secs((7 * 24 + 1) * 60 * 60);
 const OVERDUE_INTERVAL: Duration = Duration::from_secs(60 * 60);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 const VISIT_INTERVAL: Duration = Duration::from_secs(15);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
