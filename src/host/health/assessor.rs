@@ -23,7 +23,7 @@ use crate::peers::messages::{DatabaseProblem, Evidence, GetEvidence};
 use crate::peers::nodes::{NodeList, Nodes};
 use mutants::Bug;
 use replica::Database;
-use runtime::checks::Problem;
+use runtime::checks::{Check, Problem};
 use runtime::health_report::ClusterHealth;
 use runtime::promises::{Promise, Verdict};
 use runtime::timers::wait_for_multiple;
@@ -77,18 +77,21 @@ impl Assessor {
     /// Like [`Self::health`], with the current checks, archive and mounts of an open database.
     pub(crate) async fn health_of(&self, name: &str, database: &Database) -> ClusterHealth {
         let own = database.monitor().health();
-        let findings = own
-            .findings
-            .into_iter()
-            .filter(|finding| !is_of_node(&finding.check));
+        let mut health = Arc::unwrap_or_clone(self.health().await);
+        let unrecorded = own.findings.into_iter().filter(|found| {
+            let is_recorded = health.findings.iter().any(|known| {
+                (&known.check, &known.node) == (&found.check, &found.node)
+                    && known.problem.severity >= found.problem.severity
+                    && known.databases.contains(name)
+            });
+            !is_recorded && (found.check == Check::Leader || !is_of_node(&found.check))
+        });
         let recent =
-            Vec::from_iter(findings.map(|finding| DatabaseProblem::new(name.to_owned(), finding)));
-        let health = if recent.is_empty() {
-            Arc::unwrap_or_clone(self.health().await)
-        } else {
+            Vec::from_iter(unrecorded.map(|found| DatabaseProblem::new(name.to_owned(), found)));
+        if !recent.is_empty() {
             let _turn = self.latest.lock().await;
-            self.assess(&recent).await
-        };
+            health = self.assess(&recent).await;
+        }
         ClusterHealth {
             archive: own.archive,
             mounts: own.mounts,

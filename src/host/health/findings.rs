@@ -30,12 +30,7 @@ pub(super) fn add_evidence(
         checks.downloads.extend(node.downloads.clone());
     }
     let recorded = evidence.values().flat_map(|node| &node.report.problems);
-    let unrecorded = recent.iter().filter(|found| {
-        !recorded.clone().any(|known| {
-            known.is_like(found) && known.databases().any(|name| name == found.database)
-        })
-    });
-    for found in recorded.clone().chain(unrecorded) {
+    for found in recorded.chain(recent) {
         // A node with a hung disk counts for no quorum, whichever databases have noticed.
         if found.check != Check::DiskHung || !checks.fails(Check::DiskHung, &found.node) {
             for name in found.databases() {

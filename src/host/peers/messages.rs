@@ -16,7 +16,7 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
-use runtime::checks::{Problem, Topic};
+use runtime::checks::{Effect, Problem, Topic};
 use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
@@ -396,6 +396,14 @@ impl DatabaseProblem {
 
     /// Shortens a long list without leaving out anything that the judge needs.
     pub(crate) fn compact(problems: impl Iterator<Item = Self>) -> Vec<Self> {
+        // Release 0.4 does not read `others`, so the problems on which a quorum depends come first.
+        let mut problems = Vec::from_iter(problems);
+        problems.sort_by_key(|found| {
+            !found
+                .check
+                .effect(Some(found.problem.severity))
+                .is_some_and(Effect::impairs)
+        });
         let mut list: Vec<Self> = Vec::new();
         for found in problems {
             let is_long = list.len() >= CAUSES_MAX;
@@ -454,7 +462,7 @@ mod tests {
             list.iter().flat_map(DatabaseProblem::databases).count(),
             1000
         );
-        assert_eq!(Vec::from_iter(list[CAUSES_MAX].databases()), ["998", "999"]);
+        assert_eq!((list.len(), &*list[1].database), (CAUSES_MAX, "999"));
     }
 
     #[test]
