@@ -19,8 +19,9 @@ use crate::health::summary::DatabasesSummary;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::opener::Opener;
 use crate::lifecycle::table::ReplicaTable;
+use crate::maintenance::local_scrub::LocalScrub;
 use crate::maintenance::reviews::Reviewer;
-use crate::maintenance::scrub::{ClusterScrub, ScrubReport, ScrubTarget};
+use crate::maintenance::scrub::{self, ScrubReport, ScrubTarget};
 use crate::peers::messages::{HOSTS, Purpose, RestorePoint};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord};
@@ -44,7 +45,7 @@ pub struct Databases {
     opener: Arc<Opener>,
     assessor: Arc<Assessor>,
     gatherer: Arc<Gatherer>,
-    scrub: ClusterScrub,
+    local_scrub: Arc<LocalScrub>,
     reviewer: Arc<Reviewer>,
     admin: DatabasesAdmin,
     restorer: Arc<Restorer>,
@@ -253,7 +254,12 @@ impl Databases {
 
     /// Verifies all replicas of one database, and waits for their repair.
     pub fn scrub<'a>(&'a self, target: ScrubTarget<'a>) -> BoxFuture<'a, Result<ScrubReport>> {
-        Box::pin(self.scrub.run(target))
+        Box::pin(scrub::run(
+            &self.catalog,
+            &self.nodes,
+            &self.local_scrub,
+            target,
+        ))
     }
 
     /// The peer for a service of the member `node`. Each service has a reserved group ID.

@@ -19,7 +19,7 @@ use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
 use crate::recovery::adoption::Adopter;
 use crate::recovery::archiving::archive_now;
-use crate::recovery::comparison::Comparer;
+use crate::recovery::comparison;
 use crate::recovery::restorer::check_time;
 use crate::recovery::survivors::Survivors;
 use replica::Database;
@@ -61,7 +61,6 @@ pub struct DatabasesAdmin {
     table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
-    comparer: Arc<Comparer>,
     adopter: Arc<Adopter>,
     catalog_bootstrapper: Arc<CatalogBootstrapper>,
     supervisor: Arc<Supervisor>,
@@ -77,7 +76,6 @@ impl DatabasesAdmin {
         table: &Arc<ReplicaTable>,
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
-        comparer: &Arc<Comparer>,
         adopter: &Arc<Adopter>,
         catalog_bootstrapper: &Arc<CatalogBootstrapper>,
         supervisor: &Arc<Supervisor>,
@@ -90,7 +88,6 @@ impl DatabasesAdmin {
             table: Arc::clone(table),
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
-            comparer: Arc::clone(comparer),
             adopter: Arc::clone(adopter),
             catalog_bootstrapper: Arc::clone(catalog_bootstrapper),
             supervisor: Arc::clone(supervisor),
@@ -417,7 +414,15 @@ impl DatabasesAdmin {
         // A database that awaits its restore may be only in the archive of `-auto-restore`.
         let awaits_restore = group.is_none() && record.source == Some(Source::Archive);
         let from = from.or(awaits_restore.then_some(RecoverFrom::Archive));
-        let choice = self.comparer.choose(name, key, &found, from).await?;
+        let choice = comparison::choose(
+            &self.survivors,
+            self.operations.as_deref(),
+            name,
+            key,
+            &found,
+            from,
+        )
+        .await?;
         let replace = |record: &mut DatabaseRecord| {
             if record.group != group {
                 return;

@@ -33,7 +33,6 @@ use crate::lifecycle::table::ReplicaTable;
 use crate::maintenance::local_scrub::LocalScrub;
 use crate::maintenance::removal::{empty_trash, remove_purged, remove_tombstoned};
 use crate::maintenance::reviews::Reviewer;
-use crate::maintenance::scrub::ClusterScrub;
 use crate::peers::messages::{
     Archive, Await, Call, Discard, Displace, Evict, Flush, GetReport, HOSTS, HasReplica,
     ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
@@ -42,7 +41,6 @@ use crate::peers::messages::{
 use crate::peers::nodes::Nodes;
 use crate::recovery::adoption::Adopter;
 use crate::recovery::archiving::archive_here;
-use crate::recovery::comparison::Comparer;
 use crate::recovery::restorer::Restorer;
 use crate::recovery::survivors::Survivors;
 use crate::registry::Registry;
@@ -125,7 +123,6 @@ impl Databases {
             directory.scratch(),
         );
         let survivors = Survivors::new(&nodes, &reporter, &table, &directory);
-        let comparer = Comparer::new(&survivors, operations.clone());
         let supervisor = Supervisor::new(&catalog, &nodes, &table, &inventory, &opener, &tasks);
         let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
         let archiving = operations.clone().filter(|_| default.config().is_archived);
@@ -136,7 +133,7 @@ impl Databases {
             &nodes,
             &reporter,
             &survivors,
-            &comparer,
+            operations.clone(),
             &bootstrapper,
             &tasks,
         );
@@ -174,7 +171,6 @@ impl Databases {
             &table,
             &reporter,
             &survivors,
-            &comparer,
             &adopter,
             &catalog_bootstrapper,
             &supervisor,
@@ -209,7 +205,7 @@ impl Databases {
             opener: Arc::clone(&opener),
             assessor: Arc::clone(&assessor),
             gatherer,
-            scrub: ClusterScrub::new(&catalog, &nodes, &local_scrub),
+            local_scrub: Arc::clone(&local_scrub),
             reviewer: Arc::clone(&reviewer),
             admin,
             restorer,

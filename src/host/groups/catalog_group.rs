@@ -22,10 +22,11 @@ use crate::lifecycle::machine::IfBroken;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::table::ReplicaTable;
+use crate::operations::Operations;
 use crate::peers::messages::{Bootstrap, Discard, RecoverCatalog, RecoverFrom};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey, Source};
-use crate::recovery::comparison::{Choice, Comparer};
+use crate::recovery::comparison::{Choice, choose, has_archived_databases};
 use crate::recovery::survivors::Survivors;
 use replica::Database;
 use runtime::requests::RequestError;
@@ -40,7 +41,7 @@ pub(crate) struct CatalogBootstrapper {
     nodes: Arc<Nodes>,
     reporter: Arc<Reporter>,
     survivors: Arc<Survivors>,
-    comparer: Arc<Comparer>,
+    operations: Option<Arc<dyn Operations>>,
     bootstrapper: Arc<Bootstrapper>,
     tasks: Tasks,
     /// The lock is held during each attempt.
@@ -58,7 +59,7 @@ impl CatalogBootstrapper {
         nodes: &Arc<Nodes>,
         reporter: &Arc<Reporter>,
         survivors: &Arc<Survivors>,
-        comparer: &Arc<Comparer>,
+        operations: Option<Arc<dyn Operations>>,
         bootstrapper: &Arc<Bootstrapper>,
         tasks: &Tasks,
     ) -> Arc<Self> {
@@ -68,7 +69,7 @@ impl CatalogBootstrapper {
             nodes: Arc::clone(nodes),
             reporter: Arc::clone(reporter),
             survivors: Arc::clone(survivors),
-            comparer: Arc::clone(comparer),
+            operations,
             bootstrapper: Arc::clone(bootstrapper),
             tasks: tasks.clone(),
             attempt: tokio::sync::Mutex::default(),
@@ -187,9 +188,7 @@ impl CatalogBootstrapper {
         if self.default.config().is_archived && is_recovered(&self.default).await? {
             if matches!(recovery, Some(RecoverCatalog(Some(RecoverFrom::Survivor)))) {
                 return Ok(Some(self.without_survivor(Source::Empty)));
-            } else if self
-                .comparer
-                .has_archived_databases()
+            } else if has_archived_databases(self.operations.as_deref())
                 .await
                 .map_err(unknown)?
             {
@@ -258,8 +257,10 @@ impl CatalogBootstrapper {
         if best.has_quorum && is_current {
             return Ok(None);
         }
+        let operations = self.operations.as_deref();
+        let choosing = choose(&self.survivors, operations, CATALOG_NAME, key, &found, from);
         let choice = tokio::select! {
-            choice = self.comparer.choose(CATALOG_NAME, key, &found, from) => choice?,
+            choice = choosing => choice?,
             () = preempted, if recovery.is_none() => {
                 return Err(DatabaseError::unavailable("an operator is recovering the catalog"));
             }
@@ -276,7 +277,7 @@ impl CatalogBootstrapper {
                 Result::<_>::Ok(
                     self.default.group().catalog().is_none()
                         && is_recovered(&self.default).await?
-                        && self.comparer.has_archived_databases().await?,
+                        && has_archived_databases(self.operations.as_deref()).await?,
                 )
             };
             match is_missed.await {

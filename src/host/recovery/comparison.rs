@@ -4,7 +4,6 @@
 //! with the same database hash. Among the replicas of one group, Raft guarantees that of the
 //! longest log. No clock is involved; times are only shown to the operator.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, Utc};
@@ -23,156 +22,139 @@ pub(crate) struct Choice {
     pub(crate) explanation: String,
 }
 
-/// Compares the surviving replicas of a group with each other and with the archive.
-pub(crate) struct Comparer {
-    survivors: Arc<Survivors>,
-    operations: Option<Arc<dyn Operations>>,
+/// Whether the archive has any named database.
+pub(crate) async fn has_archived_databases(operations: Option<&dyn Operations>) -> Result<bool> {
+    let Some(operations) = operations else {
+        return Ok(false);
+    };
+    let listed = timeout(ARCHIVE_TIMEOUT, operations.list()).await;
+    Ok(!listed
+        .map_err(|_| DatabaseError::unavailable(NO_RESPONSE))??
+        .is_empty())
 }
 
-impl Comparer {
-    pub(crate) fn new(
-        survivors: &Arc<Survivors>,
-        operations: Option<Arc<dyn Operations>>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            survivors: Arc::clone(survivors),
-            operations,
-        })
-    }
-
-    /// Whether the archive has any named database.
-    pub(crate) async fn has_archived_databases(&self) -> Result<bool> {
-        let Some(operations) = &self.operations else {
-            return Ok(false);
-        };
-        let listed = timeout(ARCHIVE_TIMEOUT, operations.list()).await;
-        Ok(!listed
-            .map_err(|_| DatabaseError::unavailable(NO_RESPONSE))??
-            .is_empty())
-    }
-
-    /// Chooses the copy that the operator has named, or else the one that continues all others.
-    /// `found` is the result of [`Survivors::find`]. An error describes every copy.
-    pub(crate) async fn choose(
-        &self,
-        name: &str,
-        key: GroupKey,
-        found: &[(String, Survivor)],
-        from: Option<RecoverFrom>,
-    ) -> Result<Choice> {
-        // A quorum has every acknowledged write, so it does not depend on the store.
-        let has_quorum = found.iter().any(|(_, survivor)| survivor.has_quorum);
-        let limit = if has_quorum || from.is_some() {
-            OPTIONAL_STORE_TIMEOUT
-        } else {
-            ARCHIVE_TIMEOUT
-        };
-        let archived = self.read_archive(key.uuid, found, limit).await;
-        let newest = match &archived {
-            Ok(archived) => self.newest(key, found, archived.as_ref()).await?,
-            Err(_) => has_quorum.then_some(RecoverFrom::Survivor),
-        };
-        let copies = describe(found, &archived);
-        let reject = |why: &str| {
-            Err(DatabaseError::Invalid(format!(
-                "cannot recover {name:?}, and nothing was changed: {copies}. {why}"
-            )))
-        };
-        let (origin, source) = match (from.or(newest), found.first()) {
-            (Some(RecoverFrom::Archive), _) => ("the archive".to_owned(), Source::Archive),
-            (Some(RecoverFrom::Survivor), Some((node, _))) => (
-                format!("the replica on node {node}"),
-                Source::Survivor {
-                    group: key.id,
-                    node: node.clone(),
-                },
-            ),
-            (_, None) => {
-                return reject(
-                    "Start a node that has a replica, or use the archive. Before you delete the \
+/// Chooses the copy that the operator has named, or else the one that continues all others.
+/// `found` is the result of [`Survivors::find`]. An error describes every copy.
+pub(crate) async fn choose(
+    survivors: &Survivors,
+    operations: Option<&dyn Operations>,
+    name: &str,
+    key: GroupKey,
+    found: &[(String, Survivor)],
+    from: Option<RecoverFrom>,
+) -> Result<Choice> {
+    // A quorum has every acknowledged write, so it does not depend on the store.
+    let has_quorum = found.iter().any(|(_, survivor)| survivor.has_quorum);
+    let limit = if has_quorum || from.is_some() {
+        OPTIONAL_STORE_TIMEOUT
+    } else {
+        ARCHIVE_TIMEOUT
+    };
+    let archived = read_archive(operations, key.uuid, found, limit).await;
+    let newest = match &archived {
+        Ok(archived) => newest(survivors, key, found, archived.as_ref()).await?,
+        Err(_) => has_quorum.then_some(RecoverFrom::Survivor),
+    };
+    let copies = describe(found, &archived);
+    let reject = |why: &str| {
+        Err(DatabaseError::Invalid(format!(
+            "cannot recover {name:?}, and nothing was changed: {copies}. {why}"
+        )))
+    };
+    let (origin, source) = match (from.or(newest), found.first()) {
+        (Some(RecoverFrom::Archive), _) => ("the archive".to_owned(), Source::Archive),
+        (Some(RecoverFrom::Survivor), Some((node, _))) => (
+            format!("the replica on node {node}"),
+            Source::Survivor {
+                group: key.id,
+                node: node.clone(),
+            },
+        ),
+        (_, None) => {
+            return reject(
+                "Start a node that has a replica, or use the archive. Before you delete the \
                      database instead, look for rescued copies; see `wallaby help files`",
-                );
-            }
-            (None, Some(_)) => {
-                return reject(&format!(
-                    "No copy provably continues the others; choose one with `wallaby database \
+            );
+        }
+        (None, Some(_)) => {
+            return reject(&format!(
+                "No copy provably continues the others; choose one with `wallaby database \
                      recover {name} -from survivor` or `-from archive`"
-                ));
-            }
-        };
-        let loss = if from.is_none() || from == newest {
-            "Later writes that only the missing nodes had are lost"
-        } else {
-            "Writes that only the other copies or the missing nodes have are lost"
-        };
-        Ok(Choice {
-            source,
-            explanation: format!("{origin}: {copies}. {loss}."),
-        })
-    }
+            ));
+        }
+    };
+    let loss = if from.is_none() || from == newest {
+        "Later writes that only the missing nodes had are lost"
+    } else {
+        "Writes that only the other copies or the missing nodes have are lost"
+    };
+    Ok(Choice {
+        source,
+        explanation: format!("{origin}: {copies}. {loss}."),
+    })
+}
 
-    async fn read_archive(
-        &self,
-        uuid: DatabaseId,
-        found: &[(String, Survivor)],
-        limit: Duration,
-    ) -> Result<Option<ArchivedCopy>> {
-        let Some(operations) = &self.operations else {
-            return Ok(None);
-        };
-        let histories = found.iter().filter_map(|(_, survivor)| survivor.history);
-        let mut sought: Vec<Commit> = histories
-            .flat_map(|history| [history.applied, history.end])
-            .collect();
-        sought.dedup();
-        let read = timeout(limit, operations.examine(uuid, sought)).await;
-        read.map_err(|_| DatabaseError::unavailable(NO_RESPONSE))?
-    }
+async fn read_archive(
+    operations: Option<&dyn Operations>,
+    uuid: DatabaseId,
+    found: &[(String, Survivor)],
+    limit: Duration,
+) -> Result<Option<ArchivedCopy>> {
+    let Some(operations) = operations else {
+        return Ok(None);
+    };
+    let histories = found.iter().filter_map(|(_, survivor)| survivor.history);
+    let mut sought: Vec<Commit> = histories
+        .flat_map(|history| [history.applied, history.end])
+        .collect();
+    sought.dedup();
+    let read = timeout(limit, operations.examine(uuid, sought)).await;
+    read.map_err(|_| DatabaseError::unavailable(NO_RESPONSE))?
+}
 
-    /// The copy that continues all others. Of two equal copies, the replica saves a download.
-    async fn newest(
-        &self,
-        key: GroupKey,
-        found: &[(String, Survivor)],
-        archived: Option<&ArchivedCopy>,
-    ) -> Result<Option<RecoverFrom>> {
-        let Some((node, best)) = found.first() else {
-            return Ok(archived.map(|_| RecoverFrom::Archive));
-        };
-        let mut histories = found.iter().filter_map(|(_, survivor)| survivor.history);
-        if best
-            .history
-            .is_some_and(|best| histories.any(|other| contradicts(other, best)))
-        {
-            return Ok(None);
-        }
-        // A group that has not archived yet was already chosen as the archive's successor.
-        let Some(archived) = archived.filter(|copy| !copy.successors.contains(&key.id)) else {
-            return Ok(Some(RecoverFrom::Survivor));
-        };
-        let Some(history) = best.history else {
-            return Ok(best.has_quorum.then_some(RecoverFrom::Survivor));
-        };
-        if history.end == archived.end {
-            return Ok(Some(RecoverFrom::Survivor));
-        }
-        // An entry that was never applied, and that a later leader lacks, was never acknowledged.
-        let is_tail_void = archived.end.has_later_leader_than(history.end)
-            && archived.found.contains(&history.applied);
-        if is_tail_void || archived.found.contains(&history.end) {
-            return Ok(Some(RecoverFrom::Archive));
-        }
-        let request = Examine {
-            key,
-            is_alone: true,
-            sought: Some(archived.end),
-        };
-        let examined = self.survivors.examine_on(node, &request).await?;
-        let history = examined.and_then(|survivor| survivor.history);
-        Ok(history
-            .filter(|history| history.has_sought)
-            .map(|_| RecoverFrom::Survivor))
+/// The copy that continues all others. Of two equal copies, the replica saves a download.
+async fn newest(
+    survivors: &Survivors,
+    key: GroupKey,
+    found: &[(String, Survivor)],
+    archived: Option<&ArchivedCopy>,
+) -> Result<Option<RecoverFrom>> {
+    let Some((node, best)) = found.first() else {
+        return Ok(archived.map(|_| RecoverFrom::Archive));
+    };
+    let mut histories = found.iter().filter_map(|(_, survivor)| survivor.history);
+    if best
+        .history
+        .is_some_and(|best| histories.any(|other| contradicts(other, best)))
+    {
+        return Ok(None);
     }
+    // A group that has not archived yet was already chosen as the archive's successor.
+    let Some(archived) = archived.filter(|copy| !copy.successors.contains(&key.id)) else {
+        return Ok(Some(RecoverFrom::Survivor));
+    };
+    let Some(history) = best.history else {
+        return Ok(best.has_quorum.then_some(RecoverFrom::Survivor));
+    };
+    if history.end == archived.end {
+        return Ok(Some(RecoverFrom::Survivor));
+    }
+    // An entry that was never applied, and that a later leader lacks, was never acknowledged.
+    let is_tail_void = archived.end.has_later_leader_than(history.end)
+        && archived.found.contains(&history.applied);
+    if is_tail_void || archived.found.contains(&history.end) {
+        return Ok(Some(RecoverFrom::Archive));
+    }
+    let request = Examine {
+        key,
+        is_alone: true,
+        sought: Some(archived.end),
+    };
+    let examined = survivors.examine_on(node, &request).await?;
+    let history = examined.and_then(|survivor| survivor.history);
+    Ok(history
+        .filter(|history| history.has_sought)
+        .map(|_| RecoverFrom::Survivor))
 }
 
 /// Whether a replica has applied a commit that the longest log cannot have, as happens after data
