@@ -508,7 +508,7 @@ impl Machine {
                 }
             }
             State::Open(_) if is_taken_over => {
-                entry.state = self.close(now, key, Condition::Dirty, true)
+                entry.state = self.close(now, key, Condition::Dirty, true);
             }
             State::Open(log) => {
                 entry.waiters.retain(|waiter| {

@@ -27,12 +27,12 @@ pub(crate) type Job = (GroupKey, Action, Option<Arc<OpenReplica>>);
 pub(crate) struct ReplicaTable {
     nodes: Arc<Nodes>,
     policy: Policy,
-    inner: Mutex<Inner>,
+    entries: Mutex<Entries>,
     jobs: mpsc::UnboundedSender<Job>,
     deadline_changed: Notify,
 }
 
-struct Inner {
+struct Entries {
     machine: Machine,
     /// The replicas for which [`State::has_replica`] holds.
     open: BTreeMap<GroupKey, Arc<OpenReplica>>,
@@ -78,7 +78,7 @@ impl ReplicaTable {
         Arc::new(Self {
             nodes: Arc::clone(nodes),
             policy,
-            inner: Mutex::new(Inner {
+            entries: Mutex::new(Entries {
                 machine: Machine::new(policy, Instant::now()),
                 open: BTreeMap::new(),
                 waiters: BTreeMap::new(),
@@ -96,29 +96,29 @@ impl ReplicaTable {
 
     /// The replica, if it is open or closing. Only a guard keeps it awake.
     pub(crate) fn get(&self, key: GroupKey) -> Option<Arc<OpenReplica>> {
-        self.inner.lock().open.get(&key).cloned()
+        self.entries.lock().open.get(&key).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<OpenReplica>> {
-        self.inner.lock().open.values().cloned().collect()
+        self.entries.lock().open.values().cloned().collect()
     }
 
     /// The recent usage of an open replica.
     pub(crate) fn log(&self, key: GroupKey) -> Option<UsageLog> {
-        self.inner.lock().machine.state(key).log().copied()
+        self.entries.lock().machine.state(key).log().copied()
     }
 
     pub(crate) fn condition(&self, key: GroupKey) -> Condition {
-        self.inner.lock().machine.condition(key)
+        self.entries.lock().machine.condition(key)
     }
 
     pub(crate) fn demand(&self) -> Demand {
-        self.inner.lock().machine.demand(Instant::now())
+        self.entries.lock().machine.demand(Instant::now())
     }
 
     /// The replicas that are not asleep, or are in the unclean `condition` or a worse one.
     pub(crate) fn view(&self, condition: Condition) -> BTreeMap<GroupKey, ReplicaView> {
-        let machine = &self.inner.lock().machine;
+        let machine = &self.entries.lock().machine;
         let view = |key| ReplicaView {
             state: *machine.state(key),
             condition: machine.condition(key),
@@ -182,9 +182,9 @@ impl ReplicaTable {
 
     /// The path of most requests. The lock orders it with the transition to `Proposing`.
     pub(crate) fn admit_if_open(&self, key: GroupKey, purpose: Purpose) -> Option<DatabaseGuard> {
-        let inner = self.inner.lock();
-        let replica = inner.open.get(&key)?;
-        matches!(inner.machine.state(key), State::Open(_))
+        let entries = self.entries.lock();
+        let replica = entries.open.get(&key)?;
+        matches!(entries.machine.state(key), State::Open(_))
             .then(|| DatabaseGuard::new(replica, purpose))
     }
 
@@ -242,11 +242,11 @@ impl ReplicaTable {
             key,
             id: None,
         };
-        self.change(|inner, now| {
-            inner.last_waiter += 1;
-            let id = *waiting.id.insert(WaiterId(inner.last_waiter));
-            inner.waiters.insert(id, sender);
-            inner.machine.handle(now, key, Event::Wanted(id, need))
+        self.change(|entries, now| {
+            entries.last_waiter += 1;
+            let id = *waiting.id.insert(WaiterId(entries.last_waiter));
+            entries.waiters.insert(id, sender);
+            entries.machine.handle(now, key, Event::Wanted(id, need))
         });
         let reply = reply.await;
         waiting.id = None;
@@ -254,27 +254,27 @@ impl ReplicaTable {
     }
 
     pub(crate) fn handle(self: &Arc<Self>, key: GroupKey, event: Event) {
-        self.change(|inner, now| inner.machine.handle(now, key, event));
+        self.change(|entries, now| entries.machine.handle(now, key, event));
     }
 
     /// Passes on an event of an open replica, unless that has closed since.
     pub(crate) fn report(self: &Arc<Self>, replica: &OpenReplica, event: Event) {
-        self.change(|inner, now| {
-            if !is_listed(&inner.open, replica) {
+        self.change(|entries, now| {
+            if !is_listed(&entries.open, replica) {
                 return Vec::new();
             }
             if let Event::Closed(_) = event {
-                inner.open.remove(&replica.key());
+                entries.open.remove(&replica.key());
             }
-            inner.machine.handle(now, replica.key(), event)
+            entries.machine.handle(now, replica.key(), event)
         });
     }
 
     pub(super) fn insert(self: &Arc<Self>, replica: &Arc<OpenReplica>) {
-        self.change(|inner, now| {
-            let other = inner.open.insert(replica.key(), Arc::clone(replica));
+        self.change(|entries, now| {
+            let other = entries.open.insert(replica.key(), Arc::clone(replica));
             assert!(other.is_none(), "a group has one open replica on a node");
-            inner.machine.handle(now, replica.key(), Event::Opened)
+            entries.machine.handle(now, replica.key(), Event::Opened)
         });
     }
 
@@ -282,7 +282,7 @@ impl ReplicaTable {
     pub(super) async fn keep_time(self: &Arc<Self>) {
         loop {
             let changed = self.deadline_changed.notified();
-            let Some(deadline) = self.inner.lock().machine.next_deadline() else {
+            let Some(deadline) = self.entries.lock().machine.next_deadline() else {
                 changed.await;
                 continue;
             };
@@ -293,45 +293,54 @@ impl ReplicaTable {
             let open = self.all();
             let samples = Vec::from_iter(open.iter().map(|replica| (replica, replica.usage())));
             let allowance = self.nodes.list().allow_for_syncs(Duration::ZERO);
-            self.change(|inner, now| {
+            self.change(|entries, now| {
                 let current = samples
                     .into_iter()
-                    .filter(|(replica, _)| is_listed(&inner.open, replica));
+                    .filter(|(replica, _)| is_listed(&entries.open, replica));
                 let current = current.map(|(replica, usage)| (replica.key(), usage));
-                inner.machine.handle_timeout(now, current, allowance)
+                entries.machine.handle_timeout(now, current, allowance)
             });
         }
     }
 
     /// Runs the machine, and distributes its actions.
-    fn change(self: &Arc<Self>, step: impl FnOnce(&mut Inner, Instant) -> Vec<(GroupKey, Action)>) {
-        let mut inner = self.inner.lock();
-        if inner.is_shut_down {
+    fn change(
+        self: &Arc<Self>,
+        step: impl FnOnce(&mut Entries, Instant) -> Vec<(GroupKey, Action)>,
+    ) {
+        let mut entries = self.entries.lock();
+        if entries.is_shut_down {
             return;
         }
-        let deadline = inner.machine.next_deadline();
+        let deadline = entries.machine.next_deadline();
         let mut replies = Vec::new();
-        for (key, action) in step(&mut inner, Instant::now()) {
+        for (key, action) in step(&mut entries, Instant::now()) {
             let (id, reply) = match action {
                 Action::Admit(id, purpose) => (
                     id,
-                    Ok(Grant::Guard(DatabaseGuard::new(&inner.open[&key], purpose))),
+                    Ok(Grant::Guard(DatabaseGuard::new(
+                        &entries.open[&key],
+                        purpose,
+                    ))),
                 ),
                 Action::Grant(id) => (id, Ok(Grant::Lock(ReplicaLock::new(self, key)))),
                 Action::Reject(id, why) => (id, Err(why)),
                 _ => {
                     // The driver is gone only while the host closes.
-                    drop(self.jobs.send((key, action, inner.open.get(&key).cloned())));
+                    drop(
+                        self.jobs
+                            .send((key, action, entries.open.get(&key).cloned())),
+                    );
                     continue;
                 }
             };
-            replies.push((inner.waiters.remove(&id), reply));
+            replies.push((entries.waiters.remove(&id), reply));
         }
-        if inner.machine.next_deadline() != deadline {
+        if entries.machine.next_deadline() != deadline {
             self.deadline_changed.notify_one();
         }
         // A lock whose waiter has just gone is dropped below, which runs the machine again.
-        drop(inner);
+        drop(entries);
         for (waiter, reply) in replies {
             drop(waiter.map(|waiter| waiter.send(reply)));
         }
@@ -339,10 +348,10 @@ impl ReplicaTable {
 
     /// Stops the machine, rejects all waiters, and returns the open replicas.
     pub(crate) fn shut_down(&self) -> Vec<Arc<OpenReplica>> {
-        let mut inner = self.inner.lock();
-        inner.is_shut_down = true;
-        inner.waiters.clear();
-        std::mem::take(&mut inner.open).into_values().collect()
+        let mut entries = self.entries.lock();
+        entries.is_shut_down = true;
+        entries.waiters.clear();
+        std::mem::take(&mut entries.open).into_values().collect()
     }
 }
 
@@ -361,9 +370,9 @@ struct Waiting<'a> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.table.change(|inner, now| {
-                inner.waiters.remove(&id);
-                inner.machine.handle(now, self.key, Event::Cancelled(id))
+            self.table.change(|entries, now| {
+                entries.waiters.remove(&id);
+                entries.machine.handle(now, self.key, Event::Cancelled(id))
             });
         }
     }

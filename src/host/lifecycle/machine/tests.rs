@@ -1,6 +1,8 @@
 //! Runs three machines against a model of disks, elections and the sleep protocol, with delayed
 //! and lost messages. The model keeps its own record of each replica, to which the machines are
-//! compared after every step. `WAL_SEED` repeats one schedule and prints its steps.
+//! compared after every step. A failure shows its seed and its steps.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::*;
 use transport::GroupId;
@@ -56,6 +58,7 @@ struct Model {
     waiters: BTreeMap<WaiterId, (Need, Instant)>,
     steps: BTreeMap<(Instant, u64), (At, Step)>,
     sequence: u64,
+    trace: Vec<(Duration, At, Step)>,
 }
 
 fn key(group: usize) -> GroupKey {
@@ -85,6 +88,7 @@ impl Model {
             waiters: BTreeMap::new(),
             steps: BTreeMap::new(),
             sequence: 0,
+            trace: Vec::new(),
         };
         let period_ms = [5, 100, 5000][model.random.usize(..3)];
         for _ in 0..model.random.usize(2..8) {
@@ -129,7 +133,7 @@ impl Model {
             .collect()
     }
 
-    fn run(&mut self, is_traced: bool) {
+    fn run(&mut self) {
         let start = self.now;
         loop {
             let timeouts =
@@ -143,9 +147,7 @@ impl Model {
                 self.time_out(node);
             } else if let Some(((time, _), (at, step))) = self.steps.pop_first() {
                 self.now = time;
-                if is_traced {
-                    println!("{:?} {at:?} {step:?}", time - start);
-                }
+                self.trace.push((time - start, at, step));
                 self.step(at, step);
             } else {
                 break;
@@ -448,11 +450,9 @@ fn throttled_replica_holds_up_no_leader_and_outlasts_a_hung_opening() {
 
 #[test]
 fn model_keeps_its_invariants_in_10_000_schedules() {
-    let only = std::env::var("WAL_SEED")
-        .ok()
-        .map(|seed| seed.parse().unwrap());
-    for seed in only.map_or(0..=9999, |seed| seed..=seed) {
-        let outcome = std::panic::catch_unwind(|| Model::new(seed).run(only.is_some()));
-        assert!(outcome.is_ok(), "repeat with WAL_SEED={seed}");
+    for seed in 0..10_000 {
+        let mut model = Model::new(seed);
+        let outcome = catch_unwind(AssertUnwindSafe(|| model.run()));
+        assert!(outcome.is_ok(), "seed {seed}: {:?}", model.trace);
     }
 }
