@@ -10,11 +10,12 @@ use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
 use crate::groups::catalog_group::CatalogBootstrapper;
+use crate::lifecycle::machine::IfBroken;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::supervisor::Supervisor;
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Operations;
-use crate::peers::messages::{FoundCatalog, RecoverCatalog, RecoverFrom, Refresh};
+use crate::peers::messages::{FoundCatalog, Purpose, RecoverCatalog, RecoverFrom, Refresh, Wake};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
 use crate::recovery::adoption::Adopter;
@@ -285,6 +286,17 @@ impl DatabasesAdmin {
         let record = self
             .change(self.last_deleted(name)?.uuid, &undelete)
             .await?;
+        // Most checks have not counted since the deletion, and only an open replica runs them.
+        if let Some(key) = record.key() {
+            let (nodes, request) = (self.nodes.list(), Wake(key, Purpose::Maintenance));
+            let holders = record.nodes.iter().filter(|node| nodes.is_reachable(node));
+            join_all(holders.map(|node| {
+                let local = async { Ok(self.table.open(key, IfBroken::Fail).await.map(drop)?) };
+                self.nodes
+                    .call_or(node, &request, ANNOUNCE_TIMEOUT, Box::pin(local))
+            }))
+            .await;
+        }
         Some(record)
             .filter(|record| !record.is_purged)
             .ok_or(DatabaseError::NotFound(name.to_owned()))

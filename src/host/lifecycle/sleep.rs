@@ -191,16 +191,27 @@ impl Sleep {
             && followers
                 .iter()
                 .all(|follower| matches!(follower, Some((Answer::Ready, ..))));
-        let decision = Decision {
+        let decision = self.decide(replica, have_all);
+        self.close_group(replica, lock, &decision, followers).await;
+        Ok(())
+    }
+
+    /// `have_all` says whether all followers have all commits.
+    fn decide(&self, replica: &OpenReplica, have_all: bool) -> Decision {
+        let (key, database) = (replica.key(), replica.database());
+        // A short wake can end before the supervisor has looked at the checks.
+        if !self.inventory.has_problem(key) {
+            self.inventory
+                .record_checks(key, database.monitor().health());
+        }
+        Decision {
             is_clean: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
                 && replica.is_drained()
                 && self.has_listed_voters(replica)
                 && !self.inventory.has_problem(key),
             archived: (database.monitor().status().archive)
                 .map(|archive| (archive.url, archive.index)),
-        };
-        self.close_group(replica, lock, &decision, followers).await;
-        Ok(())
+        }
     }
 
     async fn displace(&self, replica: &OpenReplica, proposal: Proposal) {

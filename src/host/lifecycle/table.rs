@@ -57,7 +57,7 @@ impl ReplicaView {
     pub(crate) fn status(&self) -> ReplicaStatus {
         let defect = match self.condition {
             Condition::Clean => None,
-            Condition::Dirty => Some("it has work left"),
+            Condition::Dirty => Some("a member or the archive lags, or a check fails"),
             Condition::Suspect => Some("it has not been examined since a failure or a restart"),
             Condition::Broken => Some("it is missing or corrupt"),
         };

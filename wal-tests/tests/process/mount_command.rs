@@ -345,7 +345,7 @@ fn command_outlasts_a_stalled_disk_but_not_a_failing_one() {
 }
 
 #[test]
-fn named_database_reports_all_of_its_problems_until_it_is_deleted() {
+fn named_database_reports_all_of_its_problems_unless_it_is_deleted() {
     let Some(mut cluster) = cluster(1) else {
         return;
     };
@@ -358,9 +358,18 @@ fn named_database_reports_all_of_its_problems_until_it_is_deleted() {
     cluster.wait_problem(0, "mount_lease", &["acme"]);
     cluster.wait_problem(0, "dangling_keys", &["acme"]);
     cluster.wait_problem(0, "mount_lease", &["acme"]);
+    cluster.stop(0);
+    cluster.start_node(0);
+    cluster.wait_problem(0, "mount_lease", &["acme"]);
     databases::delete(&address, "acme");
     let status = process::run(&["status", "-host", &address, "-wait-seconds=30"]);
     assert!(status.status.success(), "{status:?}");
+    let marks = cluster.data_dir(0).join("databases/unsettled");
+    wait("only the catalog to be dirty", || {
+        marks.read_dir().unwrap().count() == 1
+    });
+    let _ = process::run(&["database", "undelete", "acme", "-host", &address]);
+    cluster.wait_problem(0, "mount_lease", &["acme"]);
 }
 
 #[test]
