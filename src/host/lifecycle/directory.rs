@@ -137,6 +137,15 @@ impl Directory {
         sync(&self.0).map(|()| Some(path))
     }
 
+    /// Deletes all replicas of a group that are in the trash.
+    pub(crate) fn purge_trash(&self, id: GroupId) -> io::Result<()> {
+        let (trash, suffix) = (self.0.join(TRASH), format!(".{id}"));
+        let mut copies = names(&trash)?
+            .into_iter()
+            .filter(|name| name.ends_with(&suffix));
+        copies.try_for_each(|name| fs::remove_dir_all(trash.join(name)))
+    }
+
     /// Deletes the replicas that have been in the trash for the grace period.
     pub(crate) fn empty_trash(&self) -> io::Result<()> {
         let oldest = UNIX_EPOCH

@@ -315,13 +315,17 @@ impl Opener {
         let directory = self.directory.clone();
         let (table, inventory) = (Arc::clone(&self.table), Arc::clone(&self.inventory));
         let removed = blocking(move || {
-            let trashed = directory.trash(key.id)?.filter(|_| is_purged);
+            directory.trash(key.id)?;
             directory.mark_clean(key);
             inventory.set_scrubbed_at(key, None);
             inventory.forget(key);
             table.handle(key, Event::Forgotten);
             drop(lock);
-            trashed.map_or(Ok(()), std::fs::remove_dir_all)
+            if is_purged {
+                directory.purge_trash(key.id)
+            } else {
+                Ok(())
+            }
         });
         removed.await.map_err(DatabaseError::unavailable)
     }

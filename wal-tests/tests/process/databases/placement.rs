@@ -115,7 +115,7 @@ fn database_wakes_after_its_nodes_have_changed_address() {
 #[test]
 fn purge_reaches_a_node_that_was_removed_while_it_was_down() {
     let mut cluster = start(3);
-    let [purged, _] = ["purged", "kept"].map(|name| add(&cluster, name));
+    let [purged, kept] = ["purged", "kept"].map(|name| add(&cluster, name));
     wait_replicated(&mut cluster, &["purged", "kept"]);
     cluster.stop(2);
     let first = cluster.address(0).to_owned();
@@ -129,6 +129,15 @@ fn purge_reaches_a_node_that_was_removed_while_it_was_down() {
         is_logged.then_some(()).ok_or(String::new())
     });
     restart(&mut cluster, &[2]);
+    wait_gone(&mut cluster, &purged);
+    wait_replicated(&mut cluster, &["kept"]);
+    wait_rows(&mut cluster, 2, "kept", &["kept"]);
+    // The node's earlier replica of this database is in its trash.
+    let _ = api(&first, "DELETE", "/kept?purge", &json!({})).expect_json();
+    wait_gone(&mut cluster, &kept);
+}
+
+fn wait_gone(cluster: &mut ProcessCluster, purged: &serde_json::Value) {
     cluster.wait("the files to be gone", |cluster| {
         let found = std::process::Command::new("find")
             .arg(cluster.data_dir(2))
@@ -138,7 +147,6 @@ fn purge_reaches_a_node_that_was_removed_while_it_was_down() {
             .then_some(())
             .ok_or(files)
     });
-    wait_rows(&mut cluster, 2, "kept", &["kept"]);
 }
 
 #[test]
