@@ -408,12 +408,17 @@ impl Joiner {
         let Some(known) = known.filter(|known| known.role != self.consensus.member().role) else {
             return;
         };
-        let what = if known.role == Role::Replica {
-            "this node is a non-voter although -raft-non-voter is not set; to change its role, \
-             remove it from the cluster and restart it with -join"
-        } else {
-            "this node is a voter although -raft-non-voter is set; to change its role, remove it \
-             from the cluster and restart it with -join"
+        let what = match known.role {
+            // A node that joins again can still have the membership that removed it.
+            Role::Leaving => return,
+            Role::Replica => {
+                "this node is a non-voter although -raft-non-voter is not set; to change its role, \
+                 remove it from the cluster and restart it with -join"
+            }
+            Role::Voter => {
+                "this node is a voter although -raft-non-voter is set; to change its role, remove \
+                 it from the cluster and restart it with -join"
+            }
         };
         tracing::warn!("{what}");
     }
