@@ -173,7 +173,7 @@ impl Directory {
         self.marker(key).exists()
     }
 
-    /// Records corruption in a replica. After a restart, only dirty replicas are examined.
+    /// Records corruption in a replica. A restart reads the findings of dirty replicas only.
     pub(crate) fn record_finding(&self, key: GroupKey, finding: &str) {
         let dir = self.replica(key.id);
         if dir.exists() && self.finding(key).is_none() {

@@ -338,7 +338,7 @@ pub(crate) struct Evidence {
     /// is a replica clean if it is neither broken nor in `replicas`.
     pub(crate) has_current_inventory: bool,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
-    /// The replicas that are not asleep and clean. Release 0.4 does not send this.
+    /// All replicas except the clean, sleeping ones. Release 0.4 does not send this.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) states: Option<BTreeMap<GroupId, ReplicaStatus>>,
     /// `None` until the node has read when its replicas were scrubbed.
