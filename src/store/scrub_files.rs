@@ -71,8 +71,8 @@ pub enum Depth {
     Pages,
 }
 
-/// Verifies a sleeping replica without changing it. Returns `false` if that is incomplete, because
-/// the replica needs recovery, or is so large that a client would wait for the reading to end.
+/// Verifies a sleeping replica without changing it. Returns `false` if its pages were not read,
+/// as when it needs recovery, or is so large that a client would wait for the reading to end.
 ///
 /// # Errors
 ///
@@ -98,13 +98,9 @@ pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, E
             advice: "the other replicas repair it",
         });
     }
-    let segments = dir.join("log").read_dir().into_iter().flatten().flatten();
-    let sizes = segments.filter_map(|segment| Some(segment.metadata().ok()?.len()));
-    if !record.is_closed || sizes.sum::<u64>() > CLOSED_BYTES_MAX {
-        return Ok(false);
-    }
+    // A log of any size is read, because a replica without its log cannot vote.
     check_log_end(dir, &record, Log::verify(&dir.join("log"), identity)?)?;
-    if depth == Depth::SmallFiles || record.stamp.bytes > CLOSED_BYTES_MAX {
+    if depth == Depth::SmallFiles || !record.is_closed || record.stamp.bytes > CLOSED_BYTES_MAX {
         return Ok(false);
     }
     match record.verify_pages(dir) {

@@ -191,9 +191,6 @@ impl LocalScrub {
             this.inventory.load_scrub_times(times.collect());
         })
         .await;
-        if self.default.config().scrub_rate == 0 {
-            return self.inventory.mark_examined();
-        }
         // A copy that still replays its log does not list every replica.
         while self.catalog.refresh().await.is_err() {
             sleep(PAUSE_MAX / 10).await;
@@ -203,6 +200,9 @@ impl LocalScrub {
             self.verify_asleep(key, Depth::SmallFiles).await;
         }
         self.inventory.mark_examined();
+        if self.default.config().scrub_rate == 0 {
+            return;
+        }
         loop {
             for (key, created_at) in self.groups() {
                 let last = self.inventory.scrubbed_at(key).unwrap_or(created_at);

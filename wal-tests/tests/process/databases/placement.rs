@@ -135,6 +135,7 @@ fn purge_reaches_a_node_that_was_removed_while_it_was_down() {
     // The node's earlier replica of this database is in its trash.
     let _ = api(&first, "DELETE", "/kept?purge", &json!({})).expect_json();
     wait_gone(&mut cluster, &kept);
+    assert!(!cluster.log_text(2).contains("-raft-non-voter"));
 }
 
 fn wait_gone(cluster: &mut ProcessCluster, purged: &serde_json::Value) {

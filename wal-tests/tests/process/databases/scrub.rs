@@ -107,11 +107,9 @@ fn scrubbed_sleepers_survive_the_loss_of_another_node() {
     wait_replicated(&mut cluster, &names);
     delete(cluster.address(0), "deleted");
     wait_at_rest(&mut cluster, &records);
-    cluster.stop(1);
     for ((_, file, damage), record) in cases.iter().zip(&records) {
         damage(&replica_dir(&cluster, 1, record).join(file));
     }
-    restart(&mut cluster, &[1]);
     assert_eq!(ages(&mut cluster)["never_scrubbed"], 36);
     assert_counts(&scrub(&cluster, &[]), [26, 10, 0]);
     assert_counts(&scrub(&cluster, &[]), [36, 0, 0]);
@@ -387,14 +385,18 @@ fn started_node_checks_small_files_and_overdue_replicas() {
 
 #[test]
 fn no_node_may_stop_before_a_started_one_has_examined_its_replicas() {
-    let mut cluster = start(3);
-    let names = ["slow", "lost"];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY, NO_BACKGROUND]);
+    wait_voters(&mut cluster, 3);
+    let names = ["slow", "lost", "long"];
     let records = names.map(|name| add(&cluster, name));
     wait_replicated(&mut cluster, &names);
     wait_at_rest(&mut cluster, &records);
     cluster.stop(1);
-    let [slow, lost] = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
+    let [slow, lost, long] = records.each_ref().map(|it| replica_dir(&cluster, 1, it));
     remove(&lost.join("db.sqlite"));
+    rot(&long.join("log"));
+    let segment = File::options().write(true).open(file_at(&long.join("log")));
+    segment.unwrap().set_len(20 << 20).unwrap();
     // The examination lasts until this pipe gets a writer.
     let pipe = slow.join("identity");
     remove(&pipe);
