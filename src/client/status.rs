@@ -34,6 +34,10 @@ pub struct StatusFlags {
     /// Like -wait, but give up after this time.
     #[arg(long, value_name = "SECONDS")]
     pub wait_seconds: Option<u64>,
+    /// Also fail, or keep waiting, if there is advice: a warning that breaks no promise.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub strict: bool,
     /// Exit with status 0 only if this node can be stopped now, and say whether it can be wiped.
     /// `.` is the node of -host.
     #[arg(long, value_name = "NODE")]
@@ -58,7 +62,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         let limit = flags.wait_seconds.map(Duration::from_secs);
         let may_wait = limit.map_or(flags.wait, |limit| started.elapsed() < limit);
         let waits = match &status {
-            Ok(status) => match status.verdict(status.node_to_stop(flags)) {
+            Ok(status) => match status.outcome(flags) {
                 Ok(()) => {
                     let may_grow = status.lacks_voters(hosts) && started.elapsed() < JOIN_TIMEOUT;
                     may_wait
@@ -96,10 +100,10 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
         json["databases"] = status.databases.clone();
     }
     let stop = status.node_to_stop(flags);
-    let verdict = status.verdict(stop);
+    let verdict = status.outcome(flags);
     match (stop, &verdict) {
         (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
-        (Some(node), _) => report(status.render_stop(node, verdict.is_ok()), &json),
+        (Some(node), _) => report(status.render_stop(node), &json),
         (None, _) => report(status.render(), &json),
     }
     verdict
@@ -109,6 +113,8 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
 #[derive(Deserialize)]
 struct Verdicts {
     status: Overall,
+    /// Unlike `status`, this ignores advice. Release 0.4 does not send it.
+    verdict: Option<Verdict>,
     promises: BTreeMap<String, Verdict>,
     stop: BTreeMap<String, StopVerdict>,
 }
@@ -165,7 +171,7 @@ impl Status {
             .as_ref()
             .and_then(|verdicts| verdicts.promises.get("available"));
         if (available == Some(&Verdict::Yes) && !status.leader().is_some_and(is_reachable))
-            || (status.verdict(None).is_ok() && !status.members.iter().all(is_reachable))
+            || (status.check_all().is_ok() && !status.members.iter().all(is_reachable))
         {
             return Self::fetch_once(cluster);
         }
@@ -202,15 +208,38 @@ impl Status {
     }
 
     /// The outcome of the command, for the cluster or for stopping one node.
-    fn verdict(&self, stop: Option<&str>) -> Result<(), ClientError> {
+    fn outcome(&self, flags: &StatusFlags) -> Result<(), ClientError> {
+        match self.node_to_stop(flags) {
+            Some(node) => self.check_stop(node)?,
+            None => self.check_promises()?,
+        }
+        if flags.strict {
+            self.check_all()
+        } else {
+            Ok(())
+        }
+    }
+
+    fn check_all(&self) -> Result<(), ClientError> {
         let verdicts = self.verdicts.as_ref().ok_or(ClientError::HealthHidden)?;
-        let Some(node) = stop else {
-            return match verdicts.status {
-                Overall::Ok => Ok(()),
-                Overall::Pending => Err(ClientError::HealthPending),
-                Overall::Failing => Err(ClientError::Unhealthy),
-            };
-        };
+        match verdicts.status {
+            Overall::Ok => Ok(()),
+            Overall::Pending => Err(ClientError::HealthPending),
+            Overall::Failing => Err(ClientError::Unhealthy),
+        }
+    }
+
+    fn check_promises(&self) -> Result<(), ClientError> {
+        match self.verdicts.as_ref().and_then(|verdicts| verdicts.verdict) {
+            Some(Verdict::Yes | Verdict::None) => Ok(()),
+            Some(Verdict::No) => Err(ClientError::Unhealthy),
+            Some(Verdict::Unknown) => Err(ClientError::HealthPending),
+            None => self.check_all(),
+        }
+    }
+
+    fn check_stop(&self, node: &str) -> Result<(), ClientError> {
+        let verdicts = self.verdicts.as_ref().ok_or(ClientError::HealthHidden)?;
         // Without a leader, the node that responds may not know the members.
         if self.leader().is_some() && !self.members.iter().any(|member| member["id"] == node) {
             return Err(ClientError::UnknownMember(node.to_owned()));
@@ -234,7 +263,8 @@ impl Status {
 
     fn has_caught_up(&self, target: &mut Option<u64>) -> bool {
         *target = target.or_else(|| self.leader().and_then(index));
-        target.is_some() && self.members.iter().all(|member| index(member) >= *target)
+        let is_current = |member: &Value| member["reachable"] == true && index(member) >= *target;
+        target.is_some() && self.members.iter().all(is_current)
     }
 
     /// The three promises, the limits of the assessment, and the problems.
@@ -261,7 +291,8 @@ impl Status {
         sections
     }
 
-    fn render_stop(&self, node: &str, is_safe: bool) -> String {
+    fn render_stop(&self, node: &str) -> String {
+        let is_safe = self.check_stop(node).is_ok();
         let stop = self
             .verdicts
             .as_ref()
@@ -302,8 +333,10 @@ impl Status {
         if self.changes["enabled"] == true {
             sections.push(changes::summary(&self.changes));
         }
-        if self.verdict(None).is_ok() {
+        if self.check_all().is_ok() {
             sections.push("The cluster is healthy: all checks pass.".to_owned());
+        } else if self.check_promises().is_ok() {
+            sections.push("The promises hold. The warnings above are advice.".to_owned());
         }
         sections.join("\n\n")
     }

@@ -138,11 +138,16 @@ impl Check {
                 is_critical.then_some(available)
             }
             Self::MountLease => Some(if is_critical { available } else { redundant }),
+            Self::Credentials => Some(redundant),
             Self::Backup
+            | Self::ArchiveConfig
+            | Self::AutoBackupConfig
+            | Self::AutoBackup
             | Self::ArchiveTimeline
             | Self::ArchiveIntegrity
             | Self::ArchiveVerification => Some(recoverable),
-            Self::ArchiveConfig => is_critical.then_some(recoverable),
+            // A follower warns if it could not restore. A leader's lag is judged by the evidence.
+            Self::Archive => (!is_critical).then_some(recoverable),
             // These warn about the future, or name the cause of what other evidence shows.
             Self::Reopened
             | Self::Panic
@@ -151,10 +156,6 @@ impl Check {
             | Self::Contention
             | Self::Runaway
             | Self::Checkpoint
-            | Self::AutoBackupConfig
-            | Self::Archive
-            | Self::AutoBackup
-            | Self::Credentials
             | Self::LogOutput
             | Self::Clock
             | Self::ForeignKeys

@@ -200,11 +200,25 @@ pub struct ClusterHealth {
 }
 
 impl ClusterHealth {
-    /// Whether every promise holds, and every check has passed.
+    /// The worst verdict of the promises. A warning that breaks none is only *advice*, but a
+    /// critical problem always counts, as when corruption hits a cluster without redundancy.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let of_checks = if self.severity() == Some(Severity::Critical) {
+            Verdict::Broken
+        } else if self.pending.is_empty() {
+            Verdict::Kept
+        } else {
+            Verdict::Unknown
+        };
+        let verdicts = Promise::ALL.map(|promise| self.promises[promise].verdict);
+        verdicts.into_iter().fold(of_checks, Verdict::max)
+    }
+
+    /// Whether every promise holds, and there is no advice either.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        let holds = |promise: &Promise| self.promises[*promise].verdict.passes();
-        self.findings.is_empty() && self.pending.is_empty() && Promise::ALL.iter().all(holds)
+        self.findings.is_empty() && self.verdict().passes()
     }
 
     /// Whether a check of the node itself fails.

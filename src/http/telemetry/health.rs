@@ -131,6 +131,7 @@ pub(crate) fn section(health: &ClusterHealth) -> Value {
         "loads": health.loads,
         "downloads": health.downloads,
         "notes": health.notes,
+        "verdict": health.verdict().name(),
         "status": health.severity().map_or(passing, Severity::name),
         "pending": pending.collect::<Vec<_>>(),
         "problems": problems.collect::<Vec<_>>(),

@@ -3,6 +3,22 @@
 groups:
   - name: wallaby
     rules:
+      # One node that is cut off doubts every promise, so the most confident node decides.
+      - alert: WallabyUnavailable
+        expr: max by (job) (wallaby_health_promise{promise="available"}) == 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          summary: A database does not serve reads or writes.
+          description: Run `wallaby status` to see the cause and the remedy.
+      # The delay outlasts an ordinary rolling restart.
+      - alert: WallabyDataAtRisk
+        expr: max by (job, promise) (wallaby_health_promise{promise!="available"}) == 0
+        for: 15m
+        labels: { severity: page }
+        annotations:
+          summary: The cluster is not {{ $labels.promise }}.
+          description: Run `wallaby status` to see the cause and the remedy.
       # Every node reports the checks of all members; `max` merges those reports into one alert.
       - alert: WallabyHealthCritical
         expr: max by (job, check, member) (wallaby_health_problem{severity="critical"}) == 1
@@ -51,9 +67,11 @@ groups:
         labels: { severity: page }
         annotations:
           summary: The disk of {{ $labels.instance }} is more than 95% full.
-      # The health warning opens a ticket 14 days ahead. An expired -http-cert also stops the scrapes.
+      # The health warning opens a ticket earlier. An expired -http-cert also stops the scrapes.
       - alert: WallabyCertificateExpiring
-        expr: wallaby_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        expr: >-
+          wallaby_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+          and on (job) wallaby_health_problem{check=~".*_certificate"} == 1
         for: 1m
         labels: { severity: page }
         annotations:

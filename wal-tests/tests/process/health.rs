@@ -68,9 +68,9 @@ fn shows(
     // First, because `wallaby status` makes the node poll its peers.
     lists(&client.json(address, "/status")?["health"], expected)?;
     let metrics = client.get(address, "/metrics").unwrap().body;
-    let (json_exit, json) = command(cluster, node, &["status", "--json"]);
+    let (json_exit, json) = command(cluster, node, &["status", "-strict", "--json"]);
     lists(&serde_json::from_str(&json).unwrap(), expected)?;
-    let (exit, text) = command(cluster, node, &["status"]);
+    let (exit, text) = command(cluster, node, &["status", "-strict"]);
     let has_all = expected.iter().all(|[severity, check, node]| {
         let labels = format!(r#"check="{check}",member="{node}",severity="{severity}""#);
         metrics.contains(&format!("wallaby_health_problem{{{labels}}} 1\n"))

@@ -279,7 +279,7 @@ pub(super) fn wait_problem(cluster: &mut ProcessCluster, check: &str, text: &str
         {
             return Err(format!("{problems:?}"));
         }
-        match status(cluster) {
+        match printed(&run(&["status", "-strict", "-host", cluster.address(0)])) {
             Err(output) if output.contains(check) => Ok(()),
             other => Err(format!("{other:?}")),
         }
