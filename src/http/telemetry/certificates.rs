@@ -14,7 +14,10 @@ use crate::server::state::Server;
 use runtime::checks::{Check, Problem};
 use transport::pem::Validity;
 
-const WARNING_SECONDS: i64 = 14 * 24 * 60 * 60;
+/// Tools renew a certificate when a third of its life is left. The warning leaves them half of
+/// that.
+const WARNING_FRACTION: i64 = 6;
+const WARNING_SECONDS_MAX: i64 = 14 * 24 * 60 * 60;
 
 /// The certificates in use, with their check and with the parties that verify them.
 fn in_use(server: &Server) -> [(Check, &'static str, Vec<Validity>); 2] {
@@ -50,11 +53,12 @@ pub(crate) fn report(server: &Server) {
 }
 
 fn problem(file: &Validity, verifiers: &str, now: i64) -> Option<Problem> {
+    let life_seconds = file.not_after - file.not_before;
     let (event, time, is_valid) = if now > file.not_after {
         ("expired at", file.not_after, false)
     } else if now < file.not_before {
         ("is not valid until", file.not_before, false)
-    } else if file.not_after - now < WARNING_SECONDS {
+    } else if file.not_after - now < WARNING_SECONDS_MAX.min(life_seconds / WARNING_FRACTION) {
         ("expires at", file.not_after, true)
     } else {
         return None;
