@@ -39,8 +39,8 @@ pub(super) fn runaway() -> Option<Problem> {
             "Cancelled statements keep running ({} in all), in the databases: {list}.",
             runaways.len()
         ),
-        "See /statements. SQLite cannot interrupt them, so wait for them or restart the node. \
-         Revoke the access of their clients if they recur.",
+        "See /d/NAME/statements. SQLite cannot interrupt them, so wait for them or restart the \
+         node. Revoke the access of their clients if they recur.",
     ))
 }
 

@@ -120,8 +120,9 @@ impl HealthMonitor {
         self.in_flight.chunked_phase(self.consensus.leading()?)
     }
 
-    /// Whether the writer is free, or has a holder that is within its time limits. A transaction
-    /// or a mount that exceeds the limits on its pauses loses the lock by itself.
+    /// Whether the writer is free, or has a holder that delays no other write or is within its time
+    /// limits. A transaction or a mount that exceeds the limits on its pauses loses the lock by
+    /// itself.
     fn is_writer_excused(&self, activity: &Activity) -> bool {
         let age_max = self.transactions.limits.age_max;
         if self.in_flight.is_active() {
@@ -130,7 +131,8 @@ impl HealthMonitor {
         if let Some(executing) = &activity.executing {
             let timeout = Some(executing.timeout).filter(|timeout| *timeout <= TIMEOUT_MAX);
             let limit = executing.cancel_token.time_limit().or(timeout);
-            return limit.is_some_and(|limit| executing.since.elapsed() < limit);
+            return activity.waiting_since.is_none()
+                || limit.is_some_and(|limit| executing.since.elapsed() < limit);
         }
         if let Some(transaction) = self.transactions.lock_holder() {
             return transaction.since.elapsed() < age_max;
@@ -146,7 +148,8 @@ impl HealthMonitor {
     /// status does not need the permission to see the statements of other users.
     fn holder(&self) -> (String, String) {
         let activity = self.writes.activity();
-        let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE /statements/{id}");
+        let list = statements_path(&self.health.tenant);
+        let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE {list}/{id}");
         if let Some(transaction) = self.transactions.lock_holder() {
             let id = transaction.public_id();
             let owner = &transaction.owner;
@@ -170,7 +173,7 @@ impl HealthMonitor {
                 Some((id, sender)) => (format!("request {id} {sender}"), cancel(&id)),
                 None => (
                     "a queued write, a VACUUM or another long request".to_owned(),
-                    "Wait for it, or find it in /statements and cancel it.".to_owned(),
+                    format!("Wait for it, or find it in {list} and cancel it."),
                 ),
             };
             return (
@@ -221,6 +224,11 @@ impl HealthMonitor {
                 ))
             })
     }
+}
+
+fn statements_path(tenant: &pages::Tenant) -> String {
+    let prefix = tenant.name().map(|name| format!("/d/{name}"));
+    prefix.unwrap_or_default() + "/statements"
 }
 
 const QUORUM_REMEDY: &str = "Check the disks of the voters and the network between the nodes.";
