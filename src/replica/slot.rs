@@ -138,7 +138,7 @@ impl Slot {
             active_requests: Arc::default(),
             snapshots: Arc::new(snapshots),
             cell: ReplicaCell::default(),
-            backups: Arc::new(Backups::new(resources.budgets.backups.share())),
+            backups: Arc::new(Backups::new(&resources.budgets.backups)),
             log_files: Mutex::default(),
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),

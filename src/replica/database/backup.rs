@@ -61,6 +61,12 @@ pub struct BackupRequest {
     pub caller: Option<Credentials>,
 }
 
+impl BackupRequest {
+    fn has_token(&self) -> bool {
+        self.caller.as_ref().and_then(Credentials::token).is_some()
+    }
+}
+
 /// A backup that is ready to be sent. It holds disk space or a snapshot until it is dropped.
 pub struct Backup {
     source: Source,
@@ -71,6 +77,8 @@ pub struct Backup {
     transaction_bytes_max: u64,
     backups: Arc<Backups>,
     claim: Claim,
+    /// The slow download of a tenant says nothing about the backups of an operator.
+    has_token: bool,
 }
 
 impl Backup {
@@ -124,7 +132,7 @@ impl Backup {
         let written = self.encode(out);
         match &written {
             Ok(()) => self.backups.record_success(),
-            Err(error) if self.source.is_revoked() => {
+            Err(error) if self.source.is_revoked() && !self.has_token => {
                 self.backups.record_failure(error.to_string());
             }
             // The client has gone, or the checks of the disk report the cause.
@@ -170,7 +178,9 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     replica.restore.check_restored()?;
     let busy =
         || RequestError::Busy("too many backups are already in progress; retry later".to_owned());
-    let claim = slot.backups.begin(request.timeout).await.ok_or_else(busy)?;
+    let has_token = request.has_token();
+    let claim = slot.backups.begin(has_token, request.timeout).await;
+    let claim = claim.ok_or_else(busy)?;
     let deadline = Instant::now() + request.timeout;
     if request.is_local {
         replica.reads.check_locally_readable(deadline).await?;
@@ -221,6 +231,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
                 transaction_bytes_max,
                 backups,
                 claim,
+                has_token,
             })
         },
     );

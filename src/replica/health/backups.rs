@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use runtime::checks::Problem;
-use runtime::pool::{Claim, Share};
+use runtime::pool::{Claim, Pool, Share};
 
 /// The backups of one database on this node.
 pub(crate) struct Backups {
     permits: Share,
+    /// The holders of tokens have a share of their own, so that they cannot block an operator.
+    token_permits: Share,
     /// Since when every sample has found all permits taken.
     exhausted_since: Mutex<Option<Instant>>,
     /// When and why the node last gave up a backup, unless one has completed since.
@@ -17,19 +19,23 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    pub(crate) fn new(permits: Share) -> Self {
+    pub(crate) fn new(pool: &Pool) -> Self {
         Self {
-            permits,
+            permits: pool.share(),
+            token_permits: pool.share(),
             exhausted_since: Mutex::default(),
             failure: Mutex::default(),
         }
     }
 
     /// Returns the slot for a backup. A database without one waits for up to `timeout`.
-    pub(crate) async fn begin(&self, timeout: Duration) -> Option<Claim> {
-        tokio::time::timeout(timeout, self.permits.claim())
-            .await
-            .ok()?
+    pub(crate) async fn begin(&self, has_token: bool, timeout: Duration) -> Option<Claim> {
+        let permits = if has_token {
+            &self.token_permits
+        } else {
+            &self.permits
+        };
+        tokio::time::timeout(timeout, permits.claim()).await.ok()?
     }
 
     pub(crate) fn record_success(&self) {
