@@ -20,6 +20,11 @@ pub(crate) fn escape(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
+/// Like [`escape`], for a value that must not start a line of its own.
+pub(crate) fn escape_line(text: &str) -> String {
+    escape(text).replace('\n', "\\n")
+}
+
 fn is_unsafe(c: char) -> bool {
     let sets_direction = matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     sets_direction || (c.is_control() && c != '\n' && c != '\t')

@@ -14,6 +14,7 @@ use crate::changes;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
+use crate::escape::escape_line;
 use crate::output::report;
 use crate::switch::switch;
 use crate::table::table;
@@ -614,11 +615,12 @@ fn hash(member: &Value) -> &Value {
     &member["wallaby"]["database_hash"]
 }
 
-/// Formats a string without quotes, null as the empty string, and any other value as JSON.
+/// Formats a string without quotes, null as the empty string, and any other value as JSON. A
+/// string can quote what a tenant has chosen, so its control characters are escaped.
 pub(crate) fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => text.clone(),
+        Value::String(text) => escape_line(text),
         other => other.to_string(),
     }
 }

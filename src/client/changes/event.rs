@@ -16,7 +16,7 @@ pub(super) fn describe(event: &Value) -> Option<String> {
         "c" => row("INSERT", event),
         "u" => row("UPDATE", event),
         "d" => row("DELETE", event),
-        "ddl" => text(&event["ddl"]),
+        "ddl" => event["ddl"].as_str().unwrap_or_default().to_owned(),
         "reset" => {
             let tables: Vec<_> = elements(&event["tables"]).map(text).collect();
             let tables = match tables.join(", ") {

@@ -47,7 +47,7 @@ fn problem(found: &Value) -> Option<Problem> {
         format!(
             "A foreign key of table {}, which does not exist. Writes to the former fail while \
              foreign keys are on.",
-            String::from_utf8_lossy(tables)
+            String::from_utf8_lossy(tables).escape_debug()
         ),
         "Create the missing table, or change the reference with ALTER TABLE ... ALTER COLUMN.",
     ))
