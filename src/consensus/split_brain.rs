@@ -100,9 +100,9 @@ pub(crate) fn check(
     }
 }
 
-const REMEDY: &str = "If the other cluster has the right data, start this node with an empty data \
-    directory and -join. Otherwise stop the other cluster's nodes, or remove that member there, \
-    and restart this node.";
+const REMEDY: &str = "If this node only reuses the address of a former member, its data is intact: \
+    remove that member from the other cluster, or stop that cluster, and restart this node. Only \
+    if this node should be that member, move its data directory aside and start it with -join.";
 /// A leader dials an unreachable member four times a second. Every first start takes this long.
 const WAIT_BEFORE_BOOTSTRAP: Duration = Duration::from_secs(1);
 /// A restored copy looks like production, so this also covers the followers' progress polls.

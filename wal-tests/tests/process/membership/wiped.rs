@@ -101,7 +101,12 @@ fn old_peers_that_start_after_the_wiped_node_keep_running() {
         cluster.wait_ready(node);
     }
     for (path, status) in [("/readyz", 503), ("/status?key=health", 200)] {
-        wait_first_node(&mut cluster, path, status, "empty data directory and -join");
+        wait_first_node(
+            &mut cluster,
+            path,
+            status,
+            "data directory aside and start it with -join",
+        );
     }
     write(&cluster, cluster.address(1), "INSERT INTO t VALUES(2)");
     let client = cluster.client();
