@@ -62,6 +62,7 @@ pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
 pub use maintenance::MaintenanceError;
 pub use mounts::MountRequest;
+pub use raft_log::log::SegmentName;
 pub use scrub::{ScrubError, ScrubMode};
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};

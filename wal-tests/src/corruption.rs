@@ -51,7 +51,7 @@ pub fn flip_any(random: &mut Random, dir: &Path, has_crashed: bool) -> PathBuf {
         if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
             let kind = name.replace(|it: char| it.is_ascii_hexdigit(), "");
             // Checksums differ between simulations with one seed, so only a log's zeros count.
-            let used = if kind == "-.log" {
+            let used = if kind == "-.seg" {
                 last + 1
             } else {
                 bytes.len()

@@ -429,8 +429,8 @@ pub(crate) fn samples() -> Vec<Sample> {
 
 /// These constants mirror `raft_log::log::format` and `raft_log::log::segment`.
 const BATCH_MAGIC: &[u8] = b"\x9cBT\n";
-const SUFFIX: &str = ".log";
-const FIRST: &str = "0000000000000001-0000000000000000.log";
+const SUFFIX: &str = ".seg";
+const FIRST: &str = "0000000000000001-0000000000000000.seg";
 /// The size of the segment that recovery creates if it finds none.
 const SEGMENT_BYTES: usize = 1536;
 const HEADER_BYTES: usize = 512;

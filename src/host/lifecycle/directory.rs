@@ -43,7 +43,7 @@ impl Directory {
     pub(crate) fn has_replica(&self, id: GroupId) -> io::Result<bool> {
         let has_log = names(&self.replica(id).join("log"))?
             .iter()
-            .any(|name| name.contains(".log"));
+            .any(|name| replica::SegmentName::parse(name).is_some());
         Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
     }
 

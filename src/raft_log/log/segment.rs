@@ -22,9 +22,11 @@ use crate::types::{Entry, LogId};
 pub(super) const PREALLOCATE_BYTES: u64 = 1 << 20;
 /// Name of a segment that is being created. Recovery removes a leftover file with this name.
 pub(super) const TEMPORARY_NAME: &str = "segment.new";
-const SUFFIX: &str = ".log";
+pub(super) const SUFFIX: &str = ".seg";
+/// Release 0.4 reads only this suffix, which invites the tools that delete old text logs.
+pub(super) const SUFFIX_0_4: &str = ".log";
 
-/// A segment's file name: `<number>-<first index>.log`. Both fields have 16 hexadecimal digits, so
+/// A segment's file name: `<number>-<first index>.seg`. Both fields have 16 hexadecimal digits, so
 /// names sort in log order.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct SegmentName {
@@ -42,14 +44,17 @@ impl SegmentName {
 
     /// Parses a file name. Returns `None` if it is not a segment name.
     pub fn parse(text: &str) -> Option<Self> {
-        let (number, first_index) = text.strip_suffix(SUFFIX)?.split_once('-')?;
+        let stem = text
+            .strip_suffix(SUFFIX)
+            .or(text.strip_suffix(SUFFIX_0_4))?;
+        let (number, first_index) = stem.split_once('-')?;
         let name = Self {
             number: u64::from_str_radix(number, 16).ok()?,
             first_index: u64::from_str_radix(first_index, 16).ok()?,
         };
         // Accept only the canonical form (lower case, zero-padded, no sign), and only a number that
         // has a successor.
-        (name.text() == text && name.number < u64::MAX).then_some(name)
+        (name.text().strip_suffix(SUFFIX) == Some(stem) && name.number < u64::MAX).then_some(name)
     }
 }
 
@@ -314,7 +319,7 @@ mod tests {
             number: 0x1f,
             first_index: 7,
         };
-        assert_eq!(name.text(), "000000000000001f-0000000000000007.log");
+        assert_eq!(name.text(), "000000000000001f-0000000000000007.seg");
         assert_eq!(SegmentName::parse(&name.text()), Some(name));
         for other in [
             "lock",

@@ -11,13 +11,14 @@ use super::{Slot, supervisor};
 use crate::replica::Replica;
 use consensus::membership::BootstrapAction;
 use consensus::relocation;
+use raft_log::log::Files;
 use runtime::blocking::blocking;
 use runtime::error::Error;
 use store::data_dir::expect_no_foreign_copy;
 use store::disk_space::BlockedOperation;
 use store::recovery::{Recovered, recover};
-use transport::BoxFuture;
-use wal::ClusterId;
+use transport::{BoxFuture, Endpoint};
+use wal::{ClusterId, ClusterVersion};
 
 impl Slot {
     /// Opens the replica. If it must first find its cluster or wait for disk space, that continues
@@ -107,9 +108,11 @@ pub(super) async fn open_replica(
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(&slot.node, options, membership.raft_id(), endpoint, last).await?;
     *slot.log_files.lock() = Some(Arc::clone(&recovered.log_files));
+    let renaming = rename_segments(endpoint.clone(), Arc::clone(&recovered.log_files));
     let replica = slot.assemble(id, recovered).await?;
     slot.cell.set(SlotState::Open(Arc::clone(&replica)));
     let tasks = &replica.env.tasks;
+    tasks.spawn("rename the segments", renaming);
     let raft = replica.group.consensus.raft().clone();
     if let BootstrapAction::Initialize(members) = settled {
         tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
@@ -127,6 +130,13 @@ pub(super) async fn open_replica(
     }
     (slot.resources.on_open)(slot);
     Ok(replica)
+}
+
+async fn rename_segments(endpoint: Endpoint, files: Arc<dyn Files>) {
+    endpoint.wait_cluster_version(ClusterVersion::V0_5).await;
+    if let Err(error) = blocking(move || files.upgrade_names()).await {
+        tracing::warn!(%error, "cannot rename the Raft log's *.log files; do not delete them");
+    }
 }
 
 /// Retries recovery while the disk is full. This is safe, because it is equivalent to restarting

@@ -360,12 +360,12 @@ fn misnamed_segment_is_rejected() {
     let last = names.last().unwrap();
     // Keep the segment number but change the first index.
     let other = last
-        .replace(".log", "")
+        .replace(".seg", "")
         .split('-')
         .next()
         .unwrap()
         .to_owned();
-    let other = format!("{other}-00000000deadbeef.log");
+    let other = format!("{other}-00000000deadbeef.seg");
     files.rename(last, &other).unwrap();
     let error = Session::open(&files, SMALL).err().unwrap();
     assert!(

@@ -37,7 +37,7 @@ fn fill(cluster: &mut ProcessCluster, database: &str) {
 
 /// Flips a bit in the entry of the first row.
 fn corrupt(dir: &Path) -> PathBuf {
-    let file = dir.join("log/0000000000000001-0000000000000000.log");
+    let file = dir.join("log/0000000000000001-0000000000000000.seg");
     flip(&mut Random::new(seed()), &file, 100_000, 200_000);
     file
 }

@@ -94,7 +94,7 @@ fn extracts_every_state_of_running_node() {
             &address,
             "INSERT INTO t(v) VALUES (hex(randomblob(20000)))",
         );
-        if dir.join("log").join(SEGMENT).exists() {
+        if dir.join("log").join(SEGMENT).with_extension("seg").exists() {
             Err("the segment still exists".to_owned())
         } else {
             Ok(())
