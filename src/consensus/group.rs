@@ -240,6 +240,14 @@ impl RaftGroup {
         let progress = Arc::clone(&self.progress);
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
         tasks.spawn("detect a lost quorum", judging);
+        let surveying = crate::remains::survey(
+            consensus(),
+            Arc::clone(&self.progress),
+            env.endpoint.clone(),
+            store.log.clone(),
+            options(),
+        );
+        tasks.spawn("compare the remaining copies", surveying);
         let following = follow_cluster_version(consensus(), store.settings.watch(), health());
         tasks.spawn("follow the cluster version", following);
         tasks.spawn("connect", keep_connections(consensus()));

@@ -56,6 +56,7 @@ mod rebuild_tasks;
 pub mod recent;
 pub mod recover_cluster;
 pub mod relocation;
+pub mod remains;
 pub mod resignation;
 pub mod rounds;
 pub mod search;

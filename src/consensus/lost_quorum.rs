@@ -46,7 +46,7 @@ async fn check(
     health: &Health,
 ) {
     let members = consensus.known_members();
-    if members.is_empty() {
+    if members.is_empty() && problem(consensus, progress).is_none() {
         return;
     }
     // A rejection alone proves nothing, because intact members may have exchanged addresses.
@@ -83,6 +83,12 @@ async fn identify(consensus: &Consensus, progress: &MembersProgress, peer: Peer)
 /// The problem of a member without a leader, if the voters that may have data are no majority.
 pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Problem> {
     let members = consensus.known_members();
+    if members.is_empty() {
+        return progress
+            .remains
+            .problem()
+            .filter(|_| progress.remains.lacks_majority());
+    }
     let voters = || members.iter().filter(|member| member.voter);
     let wiped = voters().filter(|voter| progress.health(voter.raft_id).is_wiped);
     let mut names: Vec<&str> = wiped.map(|voter| voter.name.as_str()).collect();
@@ -90,6 +96,9 @@ pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Prob
     let total = voters().count();
     if lost == 0 || 2 * lost < total || members.iter().any(|member| member.leader) {
         return None;
+    }
+    if let Some(problem) = progress.remains.problem() {
+        return Some(problem);
     }
     names.sort_unstable();
     let names = names.join(", ");

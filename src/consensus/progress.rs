@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::consensus::Consensus;
 use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
+use crate::remains::Survey;
 use pages::SyncLatency;
 use raft_log::log::Log;
 use runtime::call::{CallError, Rejection, call};
@@ -82,6 +83,8 @@ struct PolledProgress {
 
 /// The last reports of the other members, by Raft ID, and the source of this node's own.
 pub struct MembersProgress {
+    /// What is left on each node while there is no leader.
+    pub remains: Survey,
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
     polled_at: Mutex<Instant>,
     reports: Mutex<BTreeMap<u64, PeerHealth>>,
@@ -102,6 +105,7 @@ impl MembersProgress {
         transfers: &Arc<Transfers>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            remains: Survey::default(),
             polled: Mutex::default(),
             polled_at: Mutex::new(Instant::now()),
             reports: Mutex::default(),

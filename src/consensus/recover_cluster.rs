@@ -42,6 +42,7 @@ pub use switch::recovered_from;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::path::Path;
 
 use openraft::EntryPayload;
 use xxhash_rust::xxh3::xxh3_128;
@@ -54,7 +55,7 @@ use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::Error;
 use store::identity::Identity;
 use store::rebuild;
-use store::recovery::{Recovered, reconcile, recover};
+use store::recovery::{Recovered, is_log_lost, reconcile, recover, recover_without_log};
 use store::replay::READ_BYTES;
 use switch::Switch;
 use wal::ClusterId;
@@ -75,57 +76,115 @@ pub async fn recover_from_peers_file(
         return Ok(identity);
     };
     let invalid = |error: RecoveryError| configuration_error(&recovery, &error);
-    check_peers(&recovery, &identity.name, node).map_err(invalid)?;
+    let dir = options.data_dir.clone();
+    match check_peers(&recovery, &identity.name, node) {
+        Err(RecoveryError::NotListed(_)) if rebuild::quarantine(&dir).is_some() => {
+            return blocking(move || leave_cluster(&dir, identity, &recovery)).await;
+        }
+        checked => checked.map_err(invalid)?,
+    }
     let Some(cluster) = identity.cluster else {
         return Err(invalid(RecoveryError::NoData));
     };
+    let is_alone = recovery.members.len() == 1;
+    if !is_alone && rebuild::quarantine(&dir).is_some() {
+        return Err(invalid(RecoveryError::LostLog));
+    }
     let from = options.clone();
-    let raft_id = identity.raft_id;
-    let recovered = blocking(move || recover(&from, cluster, raft_id, None)).await;
-    let recovered = recovered.map_err(|error| {
-        if rebuild::is_corruption(&error) {
+    let recovered = blocking(move || recover_files(&from, cluster, identity, is_alone)).await;
+    let (recovered, identity) = recovered.map_err(|error| {
+        if is_log_lost(&error) {
+            invalid(RecoveryError::LostLog)
+        } else if rebuild::is_corruption(&error) {
             invalid(RecoveryError::Corrupt(rebuild::describe(&error)))
         } else {
             error
         }
     })?;
+    let identity = switch_members(node, options, &recovery, cluster, identity, recovered).await?;
+    rename(&recovery)?;
+    Ok(identity)
+}
+
+/// Runs crash recovery. A node that is listed alone may do without its log, because no other log
+/// has to agree with it.
+fn recover_files(
+    options: &DatabaseConfig,
+    cluster: ClusterId,
+    mut identity: Identity,
+    is_alone: bool,
+) -> Result<(Recovered, Identity), Error> {
+    if let Some(quarantine) = rebuild::quarantine(&options.data_dir) {
+        rebuild::take_back(&options.data_dir, &quarantine)?;
+    }
+    let recovered = match recover(options, cluster, identity.raft_id, None) {
+        Err(error) if is_alone && is_log_lost(&error) => {
+            recover_without_log(options, cluster, &mut identity)
+        }
+        recovered => recovered,
+    };
+    Ok((recovered?, identity))
+}
+
+/// Lets a node that awaits its rebuild join the recovered cluster. Emptying its directory instead
+/// would destroy its copies of the named databases.
+fn leave_cluster(
+    dir: &Path,
+    mut identity: Identity,
+    recovery: &Recovery,
+) -> Result<Identity, Error> {
+    rebuild::discard_log(dir)?;
+    identity.cluster = None;
+    identity.save(dir)?;
+    rename(recovery).map(|()| identity)
+}
+
+/// Gives the recovered files the listed members and a new cluster id, unless they have both.
+async fn switch_members(
+    node: &NodeConfig,
+    options: &DatabaseConfig,
+    recovery: &Recovery,
+    cluster: ClusterId,
+    identity: Identity,
+    recovered: Recovered,
+) -> Result<Identity, Error> {
+    let invalid = |error: RecoveryError| configuration_error(recovery, &error);
     reconcile(recovered.log.clone(), recovered.fence.last_applied).await?;
     let memberships = memberships(&recovered).await?;
-    let members = resolve_members(&recovery, &memberships, &identity, node).map_err(invalid)?;
-    let identity = if memberships
+    let members = resolve_members(recovery, &memberships, &identity, node).map_err(invalid)?;
+    if memberships
         .last()
-        .is_some_and(|last| is_same(last, &members, &recovery))
+        .is_some_and(|last| is_same(last, &members, recovery))
     {
         tracing::info!(file = %recovery.file.display(), "membership is already up to date");
         close(recovered).await?;
-        identity
-    } else {
-        let membership = unanimous(&members, &recovery).map_err(invalid)?;
-        let last = recovered.log.last();
-        let before = switch::cluster_before(&options.data_dir, memberships.last(), last)?;
-        let to = derive_cluster_id(before.unwrap_or(cluster), &members, &recovery);
-        tracing::warn!(
-            from = %cluster,
-            to = %to,
-            last = %last.map_or_else(String::new, |last| last.to_string()),
-            "recovering the cluster with the nodes in {}; all {} voters must be started with the \
-             same file before the cluster serves requests",
-            recovery.file.display(),
-            membership.voter_ids().count()
-        );
-        let switch = Switch {
-            from: before.unwrap_or(cluster),
-            to,
-            last,
-            membership,
-        };
-        switch.prepare(options, raft_id, &recovered).await?;
-        let dir = options.data_dir.clone();
-        let lock = close(recovered).await?;
-        blocking(move || switch.commit(&dir, &lock, identity)).await?
+        return Ok(identity);
+    }
+    let membership = unanimous(&members, recovery).map_err(invalid)?;
+    let last = recovered.log.last();
+    let before = switch::cluster_before(&options.data_dir, memberships.last(), last)?;
+    let to = derive_cluster_id(before.unwrap_or(cluster), &members, recovery);
+    tracing::warn!(
+        from = %cluster,
+        to = %to,
+        last = %last.map_or_else(String::new, |last| last.to_string()),
+        "recovering the cluster with the nodes in {}; all {} voters must be started with the \
+         same file before the cluster serves requests",
+        recovery.file.display(),
+        membership.voter_ids().count()
+    );
+    let switch = Switch {
+        from: before.unwrap_or(cluster),
+        to,
+        last,
+        membership,
     };
-    rename(&recovery)?;
-    Ok(identity)
+    switch
+        .prepare(options, identity.raft_id, &recovered)
+        .await?;
+    let dir = options.data_dir.clone();
+    let lock = close(recovered).await?;
+    blocking(move || switch.commit(&dir, &lock, identity)).await
 }
 
 /// Validates the parts of the peers file that do not depend on the log.
@@ -178,7 +237,12 @@ fn resolve_members(
                 .iter()
                 .rev()
                 .find_map(|config| config.get_node(&own.raft_id));
-            let mut me = me.cloned().ok_or(RecoveryError::NeverMember)?;
+            // A node that has lost its log has a new Raft id, which no other node could know.
+            let former = find(known, &own.name)
+                .ok()
+                .filter(|_| recovery.members.len() == 1);
+            let me = me.cloned().or(former.map(|(_, member)| member));
+            let mut me = me.ok_or(RecoveryError::NeverMember)?;
             me.http_addr.clone_from(&node.http_adv_addr);
             (own.raft_id, me)
         } else {

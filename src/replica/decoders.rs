@@ -24,6 +24,7 @@ use consensus::peers::wire::{
 };
 use consensus::progress::ProgressRequest;
 use consensus::recent::{EventsRequest, SamplesRequest};
+use consensus::remains::RemainsRequest;
 use consensus::resignation::SyncTimeRequest;
 use runtime::call::{Call, CallError, Kind, Request};
 use store::identity::Identity;
@@ -88,6 +89,7 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Events => call::<EventsRequest>(),
         Kind::Samples => call::<SamplesRequest>(),
         Kind::SyncTime => call::<SyncTimeRequest>(),
+        Kind::Remains => call::<RemainsRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
     }

@@ -69,6 +69,8 @@ pub enum Kind {
     Samples,
     /// Asks how long the peer's latest sync took.
     SyncTime,
+    /// Asks a node without a leader how far its copy reaches.
+    Remains,
 }
 
 impl Kind {

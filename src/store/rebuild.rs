@@ -8,7 +8,8 @@
 //! The node then receives a snapshot, except for pages that are still valid in its old database
 //! (see `old_pages`). A leader elected by the intact voters replaces the old voter with the new
 //! one. While a majority of the old voters is being rebuilt there is no leader, and all of them
-//! wait. A node that knows no other member has no source to rebuild from, and fails to start.
+//! wait for `peers.json`. A node that knows no other member has no source to rebuild from, and
+//! fails to start.
 //!
 //! Two text files in the data directory hold the state. The last line of each is the hexadecimal
 //! CRC-32 of the preceding lines.
@@ -27,11 +28,12 @@ mod old_pages;
 pub use old_pages::seed_spool;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::identity::{Identity, random_u64, write_durably};
 use crate::member_list::MemberList;
+use crate::recovery::is_log_lost;
 use raft_log::log::LogError;
 use runtime::blocking::blocking_in_place;
 use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
@@ -77,10 +79,17 @@ pub fn begin(
     peers.dedup();
     peers.retain(|addr| *addr != own);
     if identity.cluster.is_none() || peers.is_empty() {
+        let salvage = if is_log_lost(corruption) {
+            let file = peers_file(&identity.name, &own);
+            format!("continue from the database file by writing {file} to raft/peers.json, or ")
+        } else {
+            String::new()
+        };
         return Err(Error::Configuration(format!(
             "{}; this node cannot start: it knows no other cluster member to rebuild from. If \
-             there are other members, start it with -join and their addresses; otherwise restore \
-             a backup: move {} away, restart the node, and POST the backup to /db/load",
+             there are other members, start it with -join and their addresses; otherwise \
+             {salvage}restore a backup: move {} away, restart the node, and POST the backup to \
+             /db/load",
             describe(corruption),
             dir.display()
         )));
@@ -168,6 +177,55 @@ pub fn finish(dir: &Path) {
     }
 }
 
+/// The content of a `peers.json` that lists one node.
+#[must_use]
+pub fn peers_file(name: &str, raft_addr: &str) -> String {
+    format!(r#"[{{"id": {name:?}, "address": {raft_addr:?}}}]"#)
+}
+
+/// Where the old files are, if the node is being rebuilt and has not received a database yet.
+#[must_use]
+pub fn quarantine(dir: &Path) -> Option<PathBuf> {
+    let plan = RebuildPlan::parse(&load(dir, PLAN_FILE).ok()??)?;
+    let has_database = dir.join(pages::CheckpointRecord::FILE_NAME).exists();
+    (!has_database).then(|| dir.join(plan.quarantine))
+}
+
+/// Removes the log that a node has started during its rebuild.
+pub fn discard_log(dir: &Path) -> Result<(), Error> {
+    let removed = fs::remove_dir_all(dir.join("log"));
+    unless_missing(removed).map_err(Error::io("remove the log of the rebuild"))
+}
+
+/// Moves the old database back, without a log, because no peer is left to rebuild from.
+pub fn take_back(dir: &Path, quarantine: &Path) -> Result<(), Error> {
+    discard_log(dir)?;
+    // The checkpoint record comes last, so that the next start repeats an interrupted call.
+    for name in QUARANTINED_FILES
+        .iter()
+        .rev()
+        .filter(|name| **name != "log")
+    {
+        let (from, to) = (quarantine.join(name), dir.join(name));
+        let move_back = || {
+            if from.is_dir() {
+                unless_missing(fs::remove_dir_all(&to))?;
+            }
+            unless_missing(fs::rename(&from, &to))?;
+            fs::File::open(dir)?.sync_all()
+        };
+        move_back().map_err(Error::io(format!("move {} back", from.display())))?;
+    }
+    Ok(())
+}
+
+fn unless_missing(result: std::io::Result<()>) -> std::io::Result<()> {
+    match result {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
 /// Executes the plan. Idempotent, so that it can be repeated after a crash.
 fn execute(
     node: &NodeConfig,
@@ -189,15 +247,11 @@ fn execute(
         fs::create_dir_all(&quarantine)
             .map_err(Error::io(format!("create {}", quarantine.display())))?;
         for name in QUARANTINED_FILES {
-            match fs::rename(dir.join(name), quarantine.join(name)) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(Error::io(format!(
-                        "move {name} to {}",
-                        quarantine.display()
-                    ))(error));
-                }
-                _ => {}
-            }
+            let moved = unless_missing(fs::rename(dir.join(name), quarantine.join(name)));
+            moved.map_err(Error::io(format!(
+                "move {name} to {}",
+                quarantine.display()
+            )))?;
         }
         for path in [&quarantine, &dir] {
             let synced = fs::File::open(path).and_then(|dir| dir.sync_all());
@@ -210,6 +264,7 @@ fn execute(
     tracing::warn!(peers = ?plan.peers, "rebuilding this node from its peers");
     // Retry indefinitely, because only a leader can complete the rebuild.
     options.join_attempts = u32::MAX;
+    options.bootstrap_expect = 0;
     options.join.extend(plan.peers);
     options.join.sort_unstable();
     options.join.dedup();

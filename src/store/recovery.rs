@@ -12,10 +12,11 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage as _;
+use openraft::{EntryPayload, RaftLogReader as _};
 
 use crate::applied_state::AppliedLogState;
+use crate::identity::{Identity, random_u64};
 use crate::received_snapshot::install_in_place;
 use crate::redo_start::RedoStart;
 use crate::replay::Replay;
@@ -23,11 +24,11 @@ use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use crate::spool::{Spool, remove_installed};
 use crate::watched_files::Watched;
-use pages::{CheckpointRecord, PageHashes, StartLock, is_remnant};
+use pages::{CheckpointRecord, PageHashes, Salvage, StartLock, is_remnant};
 use pages::{DiskTarget, disk_call};
 use raft_log::codec::{decode_membership, encode_membership};
-use raft_log::log::{Files, Log, LogIdentity, RealFiles};
-use raft_log::{StoredMembership, log_id_of, position_of};
+use raft_log::log::{Files, Log, LogError, LogIdentity, RealFiles, SegmentName};
+use raft_log::{StoredMembership, Vote, log_id_of, position_of};
 use runtime::blocking::blocking;
 use runtime::config::{CloseMode, DatabaseConfig, MembershipPolicy};
 use runtime::error::{Error, REBUILD};
@@ -95,6 +96,7 @@ pub fn recover(
     let is_first = reopened.is_none();
     let files = reopened.map_or_else(|| log_files(options), Ok)?;
     let identity = LogIdentity { cluster, node };
+    check_log_exists(dir, &*files)?;
     let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
     // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
     if is_first {
@@ -130,6 +132,67 @@ pub fn recover(
     Ok(recovered)
 }
 
+/// Fails if a database has no log. With an empty one, the replica would forget its vote and the
+/// commits since its checkpoint. Only a cleanly closed replica that votes alone needs neither.
+fn check_log_exists(dir: &Path, files: &dyn Files) -> Result<(), Error> {
+    let names = files.list().map_err(Error::io("list the Raft log"))?;
+    if names.iter().any(|name| SegmentName::parse(name).is_some()) {
+        return Ok(());
+    }
+    match CheckpointRecord::load(dir)? {
+        Some(record) if !(record.is_closed && has_one_voter(&record, dir)?) => {
+            Err(Error::Corrupt {
+                what: "its files are missing".to_owned(),
+                file: dir.join("log"),
+                advice: REBUILD,
+            })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn has_one_voter(record: &CheckpointRecord, dir: &Path) -> Result<bool, Error> {
+    let state = state_of(record, dir)?;
+    Ok(state.membership.membership().voter_ids().count() == 1)
+}
+
+/// Whether [`recover`] has failed for its log, so that the database's files may still be intact.
+#[must_use]
+pub fn is_log_lost(error: &Error) -> bool {
+    matches!(error, Error::Log(LogError::Corrupt { .. }))
+        || matches!(error, Error::Corrupt { file, .. } if file.ends_with("log"))
+}
+
+/// The last resort: recovers the database from its files alone, with an empty log. The replica
+/// gets a new Raft ID first, so that it never votes in its old group. Blocks.
+pub fn recover_without_log(
+    options: &DatabaseConfig,
+    cluster: ClusterId,
+    identity: &mut Identity,
+) -> Result<Recovered, Error> {
+    let dir = &options.data_dir;
+    let salvage = Salvage::read(dir)?.ok_or_else(|| Error::Corrupt {
+        what: "it has neither a log nor a database".to_owned(),
+        file: dir.clone(),
+        advice: REBUILD,
+    })?;
+    tracing::warn!(
+        index = salvage.applied().index,
+        "the Raft log is lost; continuing from the database file, without the commits that this \
+         node had not applied"
+    );
+    let node = random_u64()?;
+    let lost = dir.join(format!("log.lost-{node:x}"));
+    fs::rename(dir.join("log"), lost).map_err(Error::io("move the log aside"))?;
+    identity.raft_id = node;
+    identity.is_bootstrapper = false;
+    identity.save(dir)?;
+    salvage.save()?;
+    let owner = LogIdentity { cluster, node };
+    Log::open(log_files(options)?, owner, options.log_options())?.close();
+    recover(options, cluster, node, None)
+}
+
 /// Fails if a log that reaches `index` has lost its end, and with it perhaps a vote. A clean close
 /// commits the recorded position in the log first. The only voter of a group can do without both.
 pub(crate) fn check_log_end(
@@ -137,11 +200,7 @@ pub(crate) fn check_log_end(
     record: &CheckpointRecord,
     index: u64,
 ) -> Result<(), Error> {
-    if !record.is_closed || index >= record.applied.index {
-        return Ok(());
-    }
-    let state = state_of(record, dir)?;
-    if state.membership.membership().voter_ids().count() == 1 {
+    if !record.is_closed || index >= record.applied.index || has_one_voter(record, dir)? {
         return Ok(());
     }
     Err(Error::Corrupt {
@@ -313,6 +372,16 @@ pub async fn reconcile(mut log: Log, applied: Option<Position>) -> Result<(), Er
         %applied,
         "the log is behind the database, as expected after installing a snapshot"
     );
+    // A new log has no vote, and terms must not start again.
+    if log
+        .read_vote()
+        .await
+        .map_err(Error::io("read the vote"))?
+        .is_none()
+    {
+        let saved = log.save_vote(&Vote::new(applied.term, applied.node)).await;
+        saved.map_err(Error::io("save the vote"))?;
+    }
     let dropped = log.truncate_after(purged.map(log_id_of)).await;
     dropped.map_err(Error::io("truncate the log"))?;
     let dropped = log.purge(log_id_of(applied)).await;

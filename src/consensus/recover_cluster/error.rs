@@ -42,6 +42,11 @@ pub(super) enum RecoveryError {
          -join once the other nodes are running"
     )]
     UnknownNode(String),
+    #[error(
+        "the Raft log of this node is missing or corrupt; list either only this node, or only \
+         nodes with an intact log. Without the file, `wallaby status` names the newest copy"
+    )]
+    LostLog,
     /// The recovery depends on this node's data, so corrupt files are not set aside as they are
     /// on a normal start. The field describes the corruption.
     #[error(

@@ -26,6 +26,7 @@ use consensus::peers::wire::{
 use consensus::progress::{ProgressReport, ProgressRequest};
 use consensus::raft::leader_addr;
 use consensus::recent::{SamplesRequest, serve_events};
+use consensus::remains::RemainsRequest;
 use consensus::resignation::{LatestSync, SyncTimeRequest};
 use consensus::{lost_quorum, match_index};
 use runtime::auth::Permission;
@@ -246,6 +247,10 @@ impl PeerHandler {
             Kind::Samples => {
                 let samples = self.0.samples.lock().clone();
                 call.serve(|SamplesRequest| ready(Ok(samples))).await
+            }
+            Kind::Remains => {
+                let own = self.replica()?.group.progress.remains.own();
+                call.serve(|RemainsRequest| ready(Ok(own))).await
             }
             Kind::SyncTime => {
                 let sync = LatestSync::of(&self.replica()?.env.health);

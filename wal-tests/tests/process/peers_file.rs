@@ -389,7 +389,6 @@ fn corruption_aborts_recovery_without_changes() {
     let bytes = |path: &Path| usize::try_from(path.metadata().unwrap().len()).unwrap();
     let [record, database] = ["checkpoint", "db.sqlite"].map(|name| dir.join(name));
     let cases = [
-        (&log, 4096, used / 2),
         (&record, 12, bytes(&record)),
         (&database, 4096, bytes(&database)),
     ];
@@ -424,6 +423,8 @@ fn corruption_aborts_recovery_without_changes() {
         }
         std::fs::write(file, good).unwrap();
     }
+    // A node that is listed alone can do without its log.
+    flip(&mut random, &log, 4096, used / 2);
     cluster.start_node(0);
     cluster.wait_ready(0);
     assert_rows(&cluster, 0, 30);
