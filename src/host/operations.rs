@@ -143,6 +143,11 @@ impl Commit {
         self.group
     }
 
+    /// Whether a database that has applied this commit has the data of `other`, a committed one.
+    pub(crate) fn includes(self, other: Self) -> bool {
+        self.group == other.group && (self.index > other.index || self.hash == other.hash)
+    }
+
     /// The index in that log.
     #[must_use]
     pub const fn index(self) -> u64 {

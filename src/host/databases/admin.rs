@@ -412,7 +412,7 @@ impl DatabasesAdmin {
         {
             return Ok(None);
         }
-        let found = self.survivors.find(key).await?;
+        let mut found = self.survivors.find(key).await?;
         let intact = found
             .iter()
             .filter(|(node, _)| record.nodes.contains(node))
@@ -423,6 +423,7 @@ impl DatabasesAdmin {
         {
             return Ok(None);
         }
+        self.survivors.add_files(key, &mut found).await?;
         // A database that awaits its restore may be only in the archive of `-auto-restore`.
         let awaits_restore = group.is_none() && record.source == Some(Source::Archive);
         let from = from.or(awaits_restore.then_some(RecoverFrom::Archive));

@@ -237,7 +237,8 @@ impl CatalogBootstrapper {
         }
         let preempted = self.preempted.notified();
         let from = recovery.and_then(|recovery| recovery.0);
-        let found = self.survivors.find(key).await?;
+        let mut found = self.survivors.find(key).await?;
+        self.survivors.add_files(key, &mut found).await?;
         let is_current = self.catalog.key().is_some();
         let Some((node, best)) = found.first() else {
             let is_own = is_current || is_recovered(&self.default).await?;

@@ -312,8 +312,9 @@ impl<'a> Judge<'a> {
             Some((_, Fitness::CrowdedOut)) => return self.explain_replicas(name, replicas),
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
-                "Start their nodes, or solve the other problems of those. Only if their data is \
-                 lost for good, use `wallaby database recover -all`; see `wallaby help recovery`.",
+                "Start their nodes, or solve the other problems of those. Only if their data or \
+                 their logs are lost for good, use `wallaby database recover -all`; see `wallaby \
+                 help recovery`.",
             ),
         };
         let node = worst.map_or(self.own, |(node, _)| node);

@@ -163,6 +163,9 @@ pub(crate) struct Examine {
     pub(crate) is_alone: bool,
     /// An earlier commit to look for in the log.
     pub(crate) sought: Option<Commit>,
+    /// Whether to verify and describe the database file of a replica that cannot open.
+    #[serde(default)]
+    pub(crate) reads_file: bool,
 }
 
 /// Asks the leader of the default database to replace a catalog that has lost its quorum. The
@@ -278,6 +281,9 @@ pub(crate) struct Survivor {
     /// The term, leader and index of the last entry in the replica's log.
     pub(crate) last: (u64, u64, u64),
     pub(crate) has_quorum: bool,
+    /// Whether only the database file is left. Its positions are then lower bounds.
+    #[serde(default)]
+    pub(crate) is_file: bool,
     /// `None` if the replica has no commit, or its log was purged while it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,

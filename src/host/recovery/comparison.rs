@@ -83,10 +83,12 @@ pub(crate) async fn choose(
             ));
         }
     };
-    let loss = if from.is_none() || from == newest {
-        "Later writes that only the missing nodes had are lost"
-    } else {
+    let loss = if from.is_some() && from != newest {
         "Writes that only the other copies or the missing nodes have are lost"
+    } else if found.iter().any(|(_, survivor)| survivor.is_file) {
+        "Later writes that only the lost logs or the missing nodes had are lost"
+    } else {
+        "Later writes that only the missing nodes had are lost"
     };
     Ok(Choice {
         source,
@@ -122,7 +124,8 @@ async fn newest(
     let Some((node, best)) = found.first() else {
         return Ok(archived.map(|_| RecoverFrom::Archive));
     };
-    let mut histories = found.iter().filter_map(|(_, survivor)| survivor.history);
+    let logs = found.iter().filter(|(_, survivor)| !survivor.is_file);
+    let mut histories = logs.filter_map(|(_, survivor)| survivor.history);
     if best
         .history
         .is_some_and(|best| histories.any(|other| contradicts(other, best)))
@@ -136,7 +139,7 @@ async fn newest(
     let Some(history) = best.history else {
         return Ok(best.has_quorum.then_some(RecoverFrom::Survivor));
     };
-    if history.end == archived.end {
+    if history.end == archived.end || (best.is_file && history.end.includes(archived.end)) {
         return Ok(Some(RecoverFrom::Survivor));
     }
     // An entry that was never applied, and that a later leader lacks, was never acknowledged.
@@ -149,6 +152,7 @@ async fn newest(
         key,
         is_alone: true,
         sought: Some(archived.end),
+        reads_file: false,
     };
     let examined = survivors.examine_on(node, &request).await?;
     let history = examined.and_then(|survivor| survivor.history);
@@ -173,6 +177,10 @@ fn describe(found: &[(String, Survivor)], archived: &Result<Option<ArchivedCopy>
         format!("ends with {commit}{}", time.unwrap_or_default())
     };
     let replicas = found.iter().map(|(node, survivor)| match survivor.history {
+        _ if survivor.is_file => format!(
+            "node {node} has no log, and a database file up to index {}",
+            survivor.last.2
+        ),
         Some(history) => format!("node {node} {}", end(history.end, history.time_us)),
         None => format!(
             "node {node} ends at index {} and reports no hash",

@@ -8,17 +8,18 @@ use futures_util::future::{join_all, try_join_all};
 
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::machine::{IfBroken, Rejection};
+use crate::lifecycle::machine::{IfBroken, Need, Rejection};
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Commit;
-use crate::peers::messages::{Examine, HasReplica, History, Survivor};
+use crate::peers::messages::{COPY_TIMEOUT, Examine, HasReplica, History, Survivor};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
+use pages::Salvage;
 use replica::Database;
 use runtime::blocking::blocking;
 use runtime::requests::RequestError;
-use wal::{DeltaHeader, Fence, FenceDecision};
+use wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
 
 /// Inspects the replicas of a group, on this node and on the others.
 pub(crate) struct Survivors {
@@ -55,6 +56,7 @@ impl Survivors {
             key,
             is_alone: holders.len() == 1,
             sought: None,
+            reads_file: false,
         };
         let calls = holders
             .iter()
@@ -64,6 +66,41 @@ impl Survivors {
         let mut found: Vec<_> = found.collect();
         found.sort_by_key(|(_, survivor)| Reverse((survivor.has_quorum, survivor.last)));
         Ok(found)
+    }
+
+    /// Adds the database files of the replicas that have lost their logs to the result of
+    /// [`Self::find`]. All that a file has was committed, so one that reaches further comes first.
+    pub(crate) async fn add_files(
+        &self,
+        key: GroupKey,
+        found: &mut Vec<(String, Survivor)>,
+    ) -> Result<()> {
+        if found.iter().any(|(_, survivor)| survivor.has_quorum) {
+            return Ok(());
+        }
+        let nodes = self.nodes.list();
+        let mut names = Vec::from_iter(nodes.0.keys());
+        names
+            .retain(|name| nodes.is_reachable(name) && found.iter().all(|(node, _)| node != *name));
+        let request = &Examine {
+            key,
+            is_alone: true,
+            sought: None,
+            reads_file: true,
+        };
+        let files = try_join_all(names.iter().map(|name| self.examine_on(name, request))).await?;
+        let reach = |copy: &Survivor| {
+            copy.history
+                .map_or(copy.last.2, |history| history.end.index())
+        };
+        for (name, file) in names.into_iter().zip(files) {
+            let Some(file) = file else { continue };
+            let is_best = found
+                .first()
+                .is_none_or(|(_, best)| reach(&file) > reach(best));
+            found.insert(if is_best { 0 } else { found.len() }, (name.clone(), file));
+        }
+        Ok(())
     }
 
     /// Whether a majority of `names` has a replica that is not known to be corrupt. Wakes none.
@@ -98,9 +135,12 @@ impl Survivors {
         request: &Examine,
     ) -> Result<Option<Survivor>> {
         let local = Box::pin(self.examine(request.clone()));
-        self.nodes
-            .call_or(name, request, EXAMINE_TIMEOUT, local)
-            .await
+        let limit = if request.reads_file {
+            COPY_TIMEOUT
+        } else {
+            EXAMINE_TIMEOUT
+        };
+        self.nodes.call_or(name, request, limit, local).await
     }
 
     /// Opens and describes this node's replica, if it is intact. Serves [`Examine`].
@@ -112,6 +152,9 @@ impl Survivors {
                 self.nodes.own()
             ))
         };
+        if request.reads_file {
+            return self.examine_file(key).await.map_err(unusable);
+        }
         let guard = match self.table.open(key, IfBroken::Retry).await {
             Err(Rejection::Broken) => return Ok(None),
             opened => opened.map_err(|why| unusable(why.into()))?,
@@ -140,7 +183,35 @@ impl Survivors {
         Ok(Some(Survivor {
             last: (last.term, last.node, last.index),
             has_quorum,
+            is_file: false,
             history,
+        }))
+    }
+
+    async fn examine_file(&self, key: GroupKey) -> Result<Option<Survivor>> {
+        let lock = self.table.lock(key, Need::Takeover).await?;
+        let dir = self.directory.replica(key.id);
+        let read = blocking(move || {
+            let _lock = lock;
+            Salvage::read(&dir).map(|file| file?.last_commit())
+        });
+        let last = match read.await {
+            Err(pages::Error::Corrupt { .. }) => None,
+            read => read.map_err(DatabaseError::unavailable)?,
+        };
+        Ok(last.map(|(at, hash)| {
+            let end = Commit::new(ClusterId(key.id.0), at, hash);
+            Survivor {
+                last: (at.term, at.node, at.index),
+                has_quorum: false,
+                is_file: true,
+                history: Some(History {
+                    applied: end,
+                    end,
+                    time_us: 0,
+                    has_sought: false,
+                }),
+            }
         }))
     }
 }

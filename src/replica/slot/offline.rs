@@ -11,7 +11,7 @@ use runtime::blocking::blocking;
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::Error;
 use store::identity::Identity;
-use store::recovery::{reconcile, recover};
+use store::recovery::{is_log_lost, reconcile, recover, recover_without_log};
 use transport::{BoxFuture, GroupId};
 use wal::{ClusterId, Position, Settings};
 
@@ -68,8 +68,15 @@ pub fn recover_offline(
 /// The files are corrupt, or cannot be read or written.
 pub fn salvage(mut options: DatabaseConfig, id: GroupId) -> Result<(PathBuf, Settings), Error> {
     options.is_salvaged = true;
-    let identity = Identity::load_or_create(&options.data_dir, None, "")?;
-    let recovered = recover(&options, ClusterId(id.0), identity.raft_id, None)?;
+    let mut identity = Identity::load_or_create(&options.data_dir, None, "")?;
+    let cluster = ClusterId(id.0);
+    let recovered = match recover(&options, cluster, identity.raft_id, None) {
+        // The log of a replica whose identity was deleted belongs to an unknown Raft ID.
+        Err(error) if is_log_lost(&error) || identity.cluster.is_none() => {
+            recover_without_log(&options, cluster, &mut identity)?
+        }
+        recovered => recovered?,
+    };
     recovered.log.close();
     let file = options.data_dir.join(StartLock::FILE_NAME);
     Ok((file, recovered.settings.get()))
