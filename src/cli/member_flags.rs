@@ -17,6 +17,11 @@ pub(crate) struct MemberFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) raft_non_voter: bool,
+    /// Never start an empty cluster: a node without data joins or restores. Set this on every node
+    /// once the cluster runs, so that missing volumes do not look like a first start.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    pub(crate) cluster_exists: bool,
     /// Start at a new address with a data directory that was copied from a crashed node. The
     /// original must never start again.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
@@ -48,6 +53,7 @@ impl MemberFlags {
     pub(crate) fn apply(&self, host: &mut HostConfig) {
         host.database.replica = self.raft_non_voter;
         host.database.is_move_confirmed = self.confirm_move;
+        host.database.cluster_exists = self.cluster_exists;
         host.database.rejoins = self.rejoin;
         host.database.stops_when_removed = self.raft_remove_shutdown;
         host.database.leaves_on_close = self.raft_cluster_remove_shutdown;

@@ -216,23 +216,7 @@ impl Membership {
             return Ok((cluster, BootstrapAction::Wait));
         }
         if self.search.is_alone(&self.member.raft_addr) {
-            if self.member.role == Role::Replica {
-                return Err(Error::Configuration(NON_VOTER_CANNOT_BOOTSTRAP.to_owned()));
-            }
-            let cluster = match cluster {
-                Some(cluster) => cluster,
-                None => {
-                    let awaits_restore = self.search.awaits_restore;
-                    let timeout = self.search.election_timeout;
-                    let dial = listen_for_old_peers(endpoint, awaits_restore, timeout).await;
-                    if let Some(dial) = dial {
-                        self.adopt(dial.cluster.0)?;
-                        return Err(Error::Configuration(replacement_message(&dial)));
-                    }
-                    self.generate_cluster_id()?
-                }
-            };
-            return Ok((cluster, self.single_node()));
+            return Ok((self.start_alone(endpoint).await?, self.single_node()));
         }
         tracing::info!(peers = ?self.search.join, "looking for a cluster");
         let mut started = Instant::now();
@@ -264,6 +248,25 @@ impl Membership {
         }
     }
 
+    /// Returns the id of the cluster that a node without peers starts, if it may do so.
+    async fn start_alone(&self, endpoint: &Endpoint) -> Result<ClusterId, Error> {
+        if self.member.role == Role::Replica {
+            return Err(Error::Configuration(NON_VOTER_CANNOT_BOOTSTRAP.to_owned()));
+        } else if !self.search.may_bootstrap {
+            return Err(Error::Configuration(MISSING_DATA.to_owned()));
+        } else if let Some(cluster) = self.cluster() {
+            return Ok(cluster);
+        }
+        let timeout = self.search.election_timeout;
+        if let Some(dial) =
+            listen_for_old_peers(endpoint, self.search.awaits_restore, timeout).await
+        {
+            self.adopt(dial.cluster.0)?;
+            return Err(Error::Configuration(replacement_message(&dial)));
+        }
+        self.generate_cluster_id()
+    }
+
     /// Returns the id of the cluster that this node bootstraps, or `None` if it has meanwhile
     /// adopted another node's cluster id.
     fn own_cluster_id(&self) -> Result<Option<ClusterId>, Error> {
@@ -293,7 +296,9 @@ impl Membership {
         {
             return Error::Configuration(failure);
         }
-        let (subject, flags) = if self.search.bootstrap_expect > 0 {
+        let (subject, flags) = if !self.search.may_bootstrap {
+            (&*format!("{MISSING_DATA}. No member"), "-join")
+        } else if self.search.bootstrap_expect > 0 {
             ("too few nodes", "-bootstrap-expect-timeout")
         } else {
             ("no cluster member", "-join-attempts and -join-interval")
@@ -570,6 +575,9 @@ fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     ))
 }
 
+/// Why a node with `-cluster-exists` does not serve.
+pub const MISSING_DATA: &str = "this node has no data, and -cluster-exists keeps it from starting \
+    an empty cluster; mount its volume, let it -join a running member, or set -auto-restore";
 /// This message and the next match rqlite's.
 const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
     other clusters not supported";

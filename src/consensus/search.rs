@@ -19,6 +19,8 @@ pub struct ClusterSearch {
     discovery: Option<Arc<dyn Discovery>>,
     /// The number of nodes that bootstrap a cluster together, or 0 if not set.
     pub bootstrap_expect: u64,
+    /// Whether this node may take part in starting a cluster.
+    pub may_bootstrap: bool,
     /// The maximum number of join attempts, which are `interval` apart.
     pub(crate) attempts: u32,
     pub(crate) interval: Duration,
@@ -32,12 +34,18 @@ pub struct ClusterSearch {
 impl ClusterSearch {
     /// Takes the settings from the node options.
     pub fn of(options: &DatabaseConfig) -> Self {
+        let may_bootstrap = !options.cluster_exists || options.awaits_restore;
         Self {
+            may_bootstrap,
             timeout: options.bootstrap_timeout,
             started: Instant::now(),
             join: options.join.clone(),
             discovery: options.discovery.clone(),
-            bootstrap_expect: options.bootstrap_expect,
+            bootstrap_expect: if may_bootstrap {
+                options.bootstrap_expect
+            } else {
+                0
+            },
             attempts: options.join_attempts,
             interval: options.join_interval,
             caller: options.join_as.clone(),
@@ -66,7 +74,10 @@ impl ClusterSearch {
     pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {
             None => DiscoveryResult::Nodes(self.join.clone()),
-            Some(discovery) => match discovery.discover(may_bootstrap).await {
+            Some(discovery) => match discovery
+                .discover(may_bootstrap && self.may_bootstrap)
+                .await
+            {
                 DiscoveryResult::Nodes(found) => {
                     DiscoveryResult::Nodes([self.join.as_slice(), found.as_slice()].concat())
                 }

@@ -21,7 +21,7 @@ use runtime::requests::RequestError;
 pub enum RestoreSource {
     /// An archive that must contain data.
     Archive(Store),
-    /// The archive that this cluster also writes. If it is empty, the cluster starts empty.
+    /// The archive that this cluster also writes. If it is empty, a new cluster starts empty.
     OwnArchive(Store),
     /// A local SQLite or SQL file, optionally compressed with gzip.
     File(std::path::PathBuf),
@@ -41,6 +41,11 @@ enum AutoRestoreError {
     Sql(String),
     #[error("the backup is empty")]
     Empty,
+    #[error(
+        "the nodes have no data and the archive is empty, although -cluster-exists is set; check \
+         that the volumes are mounted"
+    )]
+    EmptyArchive,
 }
 
 /// Marks a data directory as awaiting a restore, so that a restart resumes it. Call this before the
@@ -136,7 +141,9 @@ impl Task {
             }
             RestoreSource::OwnArchive(store) => {
                 let catalog = Catalog::load(&store.cached())?;
-                if catalog.is_empty() {
+                if catalog.is_empty() && self.database.config().cluster_exists {
+                    return Err(AutoRestoreError::EmptyArchive);
+                } else if catalog.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
                     let empty = self.copy(&*replica::Archiving::empty_database(), &watchdog)?;

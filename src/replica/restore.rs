@@ -21,6 +21,7 @@ use consensus::group::RaftGroup;
 use consensus::leadership_transfer::LeadershipTransfer;
 use consensus::progress::MembersProgress;
 use runtime::checks::Check;
+use runtime::config::DatabaseConfig;
 use runtime::requests::RequestError;
 use runtime::timers::Timer;
 use store::applied_state::AppliedStateTracker;
@@ -40,6 +41,8 @@ pub(crate) struct Restore {
     awaits_restore: Arc<AtomicBool>,
     /// The cluster was created without a restore, or the restore is complete or cancelled.
     is_over: AtomicBool,
+    /// With `-cluster-exists`, only a load ends the wait.
+    can_be_cancelled: bool,
 }
 
 impl Restore {
@@ -47,8 +50,10 @@ impl Restore {
         store: &Store,
         group: &RaftGroup,
         awaits_restore: &Arc<AtomicBool>,
+        options: &DatabaseConfig,
     ) -> Arc<Self> {
         Arc::new(Self {
+            can_be_cancelled: !options.cluster_exists,
             is_over: AtomicBool::new(false),
             consensus: Arc::clone(&group.consensus),
             progress: Arc::clone(&group.progress),
@@ -128,7 +133,7 @@ impl Restore {
                     );
                 }
                 // Without a leader, this node's list of voters may be incomplete.
-                Restorer::None if self.consensus.leader().is_some() => {
+                Restorer::None if self.can_be_cancelled && self.consensus.leader().is_some() => {
                     if self.consensus.raft().is_leader() && self.cluster_awaits_restore() {
                         tracing::warn!(
                             "no voter has -auto-restore any more; the database stays empty"

@@ -239,7 +239,12 @@ impl Slot {
                 Err(RequestError::OutOfService(reason))
             }
             SlotState::Opening => {
-                let reason = "this node does not belong to a cluster yet".to_owned();
+                let membership = &self.membership;
+                let reason = if membership.search.may_bootstrap || membership.cluster().is_some() {
+                    "this node does not belong to a cluster yet".to_owned()
+                } else {
+                    consensus::membership::MISSING_DATA.to_owned()
+                };
                 let blocked = self.disk_space.start_blocked();
                 Err(RequestError::NotReady(blocked.unwrap_or(reason)))
             }

@@ -111,6 +111,8 @@ pub struct DatabaseConfig {
     pub discovery: Option<Arc<dyn Discovery>>,
     /// The number of nodes that bootstrap a new cluster together; 0 disables this.
     pub bootstrap_expect: u64,
+    /// Whether the operator has said that the cluster exists, so that it never starts empty.
+    pub cluster_exists: bool,
     /// The members for a manual cluster recovery, if the operator requested one.
     pub recovery: Option<Recovery>,
     /// The page size if this node creates the database. Only tests choose another one.
@@ -225,6 +227,7 @@ impl DatabaseConfig {
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,
+            cluster_exists: false,
             recovery: None,
             page_size: PageSize::DEFAULT,
             foreign_keys: false,

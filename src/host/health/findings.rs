@@ -29,6 +29,11 @@ pub(super) fn add_evidence(
         checks.loads.extend(node.loads.clone());
         checks.downloads.extend(node.downloads.clone());
     }
+    if let Some((name, _)) = evidence.iter().find(|(_, node)| node.may_start_empty) {
+        checks.notes.push(format!(
+            "Node {name} could start empty without its volume. In production, add -cluster-exists."
+        ));
+    }
     let recorded = evidence.values().flat_map(|node| &node.report.problems);
     for found in recorded.chain(recent) {
         // A node with a hung disk counts for no quorum, whichever databases have noticed.

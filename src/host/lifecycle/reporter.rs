@@ -138,6 +138,8 @@ impl Reporter {
             capacity: self.default.restoring().capacity(),
             loads: self.loads(),
             downloads: self.default.restoring().downloads(),
+            may_start_empty: !self.default.config().cluster_exists
+                && !self.default.config().replica,
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.table.policy().open_max).then(|| occupants.collect()),
         }

@@ -359,6 +359,9 @@ pub(crate) struct Evidence {
     /// The progress of each download from the archive.
     #[serde(default)]
     pub(crate) downloads: Vec<String>,
+    /// Whether the node's flags would let it start an empty cluster.
+    #[serde(default)]
+    pub(crate) may_start_empty: bool,
 }
 
 /// A failing check of a named database.

@@ -126,7 +126,7 @@ impl Slot {
             &env.health,
             &env.tasks,
         );
-        let restore = Restore::new(&store, &group, &self.awaits_restore);
+        let restore = Restore::new(&store, &group, &self.awaits_restore, &self.options);
         let router = Router::new(&env, consensus, keys);
         let reads = Reads::new(&env, &store, consensus, &restore, read_indexes);
         let leader = SettingsLeader::new(&env, &store, consensus, registry, &restore, &writes);

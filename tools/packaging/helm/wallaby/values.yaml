@@ -13,6 +13,9 @@ image:
 # Defaults to NAMESPACE/RELEASE. Set it to recover a release under another name or namespace.
 clusterName: ""
 
+# Set this once the release runs. Pods without their volumes then never start an empty cluster.
+clusterExists: false
+
 voters:
   # 1, 3, 5 or 7. Three voters tolerate one failure, and five tolerate two.
   count: 3

@@ -46,6 +46,9 @@
 {{- define "wallaby.voterFlags" -}}
 - -bootstrap-expect={{ .Values.voters.count }}
 - -bootstrap-expect-timeout=10m
+{{- if .Values.clusterExists }}
+- -cluster-exists
+{{- end }}
 - -cluster-name={{ .Values.clusterName | default (print .Release.Namespace "/" .Release.Name) }}
 {{- with include "wallaby.archive" . }}
 - {{ printf "-archive=%s" . | quote }}
