@@ -9,6 +9,7 @@ mod arguments;
 mod backup_config;
 mod backup_settings;
 mod cdc_flags;
+mod compared_settings;
 mod completions;
 mod config;
 mod config_error;

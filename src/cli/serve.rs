@@ -22,7 +22,7 @@ use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
-use crate::cli::{allocator, join, log_output, logging};
+use crate::cli::{allocator, compared_settings, join, log_output, logging};
 
 /// The reason a node failed to start or to shut down cleanly.
 #[derive(Debug, thiserror::Error)]
@@ -137,6 +137,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     }
     config.host.database.extensions = extensions::open(&config.extensions, &config.data_dir)?;
     config.host.credential_store = http_config::credential_store(&http.options);
+    config.host.compared_settings = compared_settings::of(&config, &http.options);
     config.host.database.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";
     allocator::release_periodically(config.host.memory)

@@ -1,5 +1,6 @@
 //! The configuration of a host.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub struct HostConfig {
     pub sockets: Arc<dyn Sockets>,
     /// Authorizes requests, including forwarded ones. `None` allows every request.
     pub credential_store: Option<Arc<dyn CredentialStore>>,
+    /// The values that all voters must share, by the name that the status shows.
+    pub compared_settings: BTreeMap<String, String>,
     /// The maximum number of reader threads.
     pub readers: usize,
     /// The number of threads for Raft and QUIC.
@@ -92,6 +95,7 @@ impl HostConfig {
             connect_timeout: CONNECT_TIMEOUT,
             sockets: Arc::new(SystemSockets),
             credential_store: None,
+            compared_settings: BTreeMap::new(),
             readers: memory.readers(),
             raft_threads: RAFT_THREADS,
             bulk_threads: 1,

@@ -233,6 +233,12 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
         self.check(caller) == PasswordCheck::Correct
     }
 
+    /// Named values that are equal on two nodes with the same users, and reveal no secret. A value
+    /// that is not known yet is left out.
+    fn fingerprints(&self) -> Vec<(String, String)> {
+        Vec::new()
+    }
+
     /// A generous estimate of the time that the slowest [`Self::verify`] takes.
     fn hash_time_max(&self) -> Duration {
         Duration::ZERO

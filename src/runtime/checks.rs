@@ -113,7 +113,7 @@ checks! {
     MountCommit = "mount_commit",
     /// No mount runs a healthy command, or a standby could not take over.
     MountLease = "mount_lease",
-    /// Nodes differ in a flag that concerns the named databases.
+    /// Nodes differ in a setting that decides what a request does.
     Flags = "flags",
 }
 
@@ -138,7 +138,7 @@ impl Check {
                 is_critical.then_some(available)
             }
             Self::MountLease => Some(if is_critical { available } else { redundant }),
-            Self::Credentials => Some(redundant),
+            Self::Credentials | Self::Flags => Some(redundant),
             Self::Backup
             | Self::ArchiveConfig
             | Self::AutoBackupConfig
@@ -163,8 +163,7 @@ impl Check {
             | Self::ChangeCapture
             | Self::ChangeDelivery
             | Self::ChangeLag
-            | Self::MountLag
-            | Self::Flags => None,
+            | Self::MountLag => None,
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::findings::{add_evidence, compare_nodes};
+use super::findings::{add_evidence, compare_archives, compare_settings};
 use super::fitness::Survey;
 use super::judge::{Intent, Judge};
 use crate::catalog::store::CatalogStore;
@@ -136,8 +136,9 @@ impl Assessor {
         let has_catalog = self.default.group().catalog().is_some();
         let mut checks = monitor.health();
         add_evidence(&mut checks, &nodes, &evidence, recent);
+        compare_settings(&mut checks, &nodes, &evidence);
         if has_catalog {
-            compare_nodes(&mut checks, &nodes, &evidence, self.reviewer.is_split());
+            compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
         }
         if mutants::is(Bug::DiskProblemIgnored) {
             checks

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use crate::maintenance::reviews::differing_views;
 use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
-use runtime::checks::{Check, Problem, Severity};
+use runtime::checks::{Check, Problem, Severity, Topic};
 use runtime::health_report::{ClusterHealth, ScrubAges};
+use runtime::promises::Promise;
 
 /// Adds the evidence of the nodes to the `checks` of the default database. The nodes may not have
 /// recorded the `recent` problems yet.
@@ -50,30 +51,72 @@ pub(super) fn add_evidence(
     }
 }
 
-/// Adds the differences between the nodes that matter once there are named databases.
-/// `is_archive_split` says whether their views of the archive have differed for long.
-pub(super) fn compare_nodes(
+/// Adds the settings in which a node would serve requests differently from the others.
+pub(super) fn compare_settings(
+    checks: &mut ClusterHealth,
+    nodes: &NodeList,
+    evidence: &BTreeMap<String, Evidence>,
+) {
+    let reports = || evidence.values().map(|node| &node.report);
+    let voters = evidence
+        .iter()
+        .filter(|(name, _)| nodes.0[*name].member.voter);
+    let voters = Vec::from_iter(voters.map(|(_, node)| &node.settings));
+    for (name, own) in evidence {
+        let votes = nodes.0[name].member.voter;
+        // A value that most voters have is taken as the intended one.
+        let differing = own.settings.iter().filter(|(setting, value)| {
+            let values = voters.iter().filter_map(|voter| voter.get(*setting));
+            let (same, all) = (
+                values.clone().filter(|other| other == value).count(),
+                values.count(),
+            );
+            (votes || setting.starts_with("-auth")) && all > 0 && 2 * same <= all
+        });
+        let differing = Vec::from_iter(
+            differing
+                .map(|(setting, _)| setting.as_str())
+                .take(NAMES_MAX),
+        );
+        let cause = if !own.report.has_users && reports().any(|other| other.has_users) {
+            format!("Node {name} has no -auth, so anyone has access to all data there.")
+        } else if !differing.is_empty() {
+            format!(
+                "Node {name} differs from the voters in {}.",
+                differing.join(", ")
+            )
+        } else if votes && reports().any(|other| other.replicas > own.report.replicas) {
+            format!("Node {name} has a lower -database-replicas than another, which prevails.")
+        } else {
+            continue;
+        };
+        let remedy =
+            "Give all nodes the same setting. A change to the users file needs no restart.";
+        // A read replica never leads, and may have other users on purpose, so that is only advice.
+        let topic = if votes || !own.report.has_users {
+            Topic::from(Check::Flags)
+        } else {
+            Promise::Redundant.into()
+        };
+        checks.add(topic, name, None, Problem::warning(cause, remedy));
+    }
+}
+
+/// Adds a voter that could not restore what another one archives. `is_archive_split` says whether
+/// their views have differed for long.
+pub(super) fn compare_archives(
     checks: &mut ClusterHealth,
     nodes: &NodeList,
     evidence: &BTreeMap<String, Evidence>,
     is_archive_split: bool,
 ) {
     let reports = || evidence.iter().map(|(name, node)| (name, &node.report));
-    for (name, own) in reports() {
-        let cause = if !own.has_users && reports().any(|(_, other)| other.has_users) {
-            format!("Node {name} has no -auth, so anyone can get tokens for all nodes there.")
-        } else if reports().any(|(_, other)| other.replicas > own.replicas) {
-            format!("Node {name} has a lower -database-replicas than another, which prevails.")
-        } else {
-            continue;
-        };
-        let problem = Problem::warning(cause, "Start all nodes with the same flag.");
-        checks.add(Check::Flags, name, None, problem);
-    }
-    // Every voter uploads the databases that it leads.
-    for finding in &mut checks.findings {
-        if finding.check == Check::ArchiveConfig {
-            finding.problem.severity = Severity::Critical;
+    // With a catalog, every voter uploads the databases that it leads.
+    if reports().any(|(_, report)| report.catalog_raft_id.is_some()) {
+        for finding in &mut checks.findings {
+            if finding.check == Check::ArchiveConfig {
+                finding.problem.severity = Severity::Critical;
+            }
         }
     }
     match differing_views(reports().filter(|(name, _)| nodes.0[*name].member.voter)) {
@@ -89,3 +132,5 @@ pub(super) fn compare_nodes(
         None => {}
     }
 }
+
+const NAMES_MAX: usize = 10;

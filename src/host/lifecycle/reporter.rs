@@ -20,6 +20,7 @@ use crate::peers::messages::{Evidence, GetEvidence, Report};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey};
 use replica::Database;
+use runtime::auth::CredentialStore;
 use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
 use runtime::timers::Timer;
 use transport::GroupId;
@@ -35,7 +36,8 @@ pub(crate) struct Reporter {
     operations: Option<Arc<dyn Operations>>,
     zone: Option<String>,
     replicas: usize,
-    has_users: bool,
+    users: Option<Arc<dyn CredentialStore>>,
+    settings: BTreeMap<String, String>,
     /// The nodes that clients of this node are removing, and when each request expires.
     draining: Mutex<BTreeMap<String, Instant>>,
 }
@@ -59,7 +61,8 @@ impl Reporter {
             operations: config.databases.operations.clone(),
             zone: config.databases.zone.clone(),
             replicas: config.databases.replicas,
-            has_users: config.credential_store.is_some(),
+            users: config.credential_store.clone(),
+            settings: config.compared_settings.clone(),
             draining: Mutex::default(),
         })
     }
@@ -126,7 +129,10 @@ impl Reporter {
         replicas.insert(GroupId::DEFAULT, default.evidence());
         let states = view.iter().map(|(key, replica)| (key.id, replica.status()));
         let occupants = open.iter().map(|replica| replica.key().id);
+        let mut settings = self.settings.clone();
+        settings.extend(self.users.iter().flat_map(|users| users.fingerprints()));
         Evidence {
+            settings,
             report,
             is_archived: self.default.config().is_archived,
             election_timeout: self.default.config().election_timeout(),
@@ -219,7 +225,7 @@ impl Reporter {
                 .and_then(|operations| operations.view()),
             zone: self.zone.clone(),
             replicas: self.replicas,
-            has_users: self.has_users,
+            has_users: self.users.is_some(),
             catalog_raft_id: self
                 .catalog
                 .attached()

@@ -362,6 +362,9 @@ pub(crate) struct Evidence {
     /// Whether the node's flags would let it start an empty cluster.
     #[serde(default)]
     pub(crate) may_start_empty: bool,
+    /// What all voters must share. Only the settings that two nodes both report are compared.
+    #[serde(default)]
+    pub(crate) settings: BTreeMap<String, String>,
 }
 
 /// A failing check of a named database.

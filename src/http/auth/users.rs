@@ -25,7 +25,7 @@
 //! HMAC is cached for as long as the file has that hash. Only the first request pays for the hash,
 //! and from then on a wrong password needs none either.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
@@ -34,6 +34,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use ring::digest::{SHA256, digest};
 use ring::hmac;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -166,7 +167,9 @@ pub struct Users {
 
 /// One version of the file.
 struct Table {
-    users: HashMap<String, User>,
+    users: BTreeMap<String, User>,
+    /// A digest of everything but the passwords.
+    digest: OnceLock<String>,
     anonymous: Grant,
     /// The limits of the clients that have none of their own.
     limits: Limits,
@@ -183,7 +186,7 @@ struct User {
 }
 
 /// What an entry permits, where, and how its sessions behave.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Grant {
     permissions: Permissions,
     databases: UserDatabases,
@@ -191,24 +194,40 @@ struct Grant {
 }
 
 /// The limits that an entry sets. Zero means no limit.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Limits {
     time: Option<Duration>,
     hold: Option<Duration>,
 }
 
 enum Secret {
-    /// The HMAC of the password.
-    Plain([u8; TAG_BYTES]),
+    Plain(Known),
     Hashed {
         hash: Hash,
-        /// The HMAC of the password, cached after the first successful verification.
-        verified: Arc<OnceLock<[u8; TAG_BYTES]>>,
+        /// Set by the first successful verification.
+        verified: Arc<OnceLock<Known>>,
     },
 }
 
+/// What is kept of a password that is known to be right.
+struct Known {
+    tag: hmac::Tag,
+    /// Lets nodes compare passwords. It is far too short to confirm a guess.
+    fingerprint: [u8; 2],
+}
+
+impl Known {
+    fn new(key: &hmac::Key, password: &str) -> Self {
+        let digest = digest(&SHA256, password.as_bytes());
+        Self {
+            tag: hmac::sign(key, password.as_bytes()),
+            fingerprint: [digest.as_ref()[0], digest.as_ref()[1]],
+        }
+    }
+}
+
 /// A set of permissions, one bit each.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Permissions(u32);
 
 /// One entry as it appears in the file.
@@ -335,9 +354,31 @@ impl CredentialStore for Users {
             && hash.verifies(&caller.password)
         {
             // Fails harmlessly if a concurrent request has cached the same password.
-            let _ = verified.set(tag(&self.key, &caller.password));
+            let _ = verified.set(Known::new(&self.key, &caller.password));
         }
         self.check(caller) == PasswordCheck::Correct
+    }
+
+    /// Salted hashes cannot be compared, so a hashed password counts from its first login.
+    fn fingerprints(&self) -> Vec<(String, String)> {
+        let table = self.table();
+        let passwords = table.users.iter().filter_map(|(name, user)| {
+            let known = match &user.secret {
+                Secret::Plain(known) => known,
+                Secret::Hashed { verified, .. } => verified.get()?,
+            };
+            let setting = format!("-auth (the password of {name})");
+            Some((setting, format!("{:?}", known.fingerprint)))
+        });
+        let digest = table.digest.get_or_init(|| table.digest_grants());
+        let grants = (
+            "-auth (users, permissions or limits)".to_owned(),
+            digest.clone(),
+        );
+        passwords
+            .take(COMPARED_PASSWORDS_MAX)
+            .chain([grants])
+            .collect()
     }
 
     fn hash_time_max(&self) -> Duration {
@@ -383,14 +424,14 @@ impl fmt::Debug for Users {
 impl User {
     /// Compares `password` with the plaintext or cached password. Never computes a hash.
     fn check(&self, key: &hmac::Key, password: &str) -> PasswordCheck {
-        let tag = match &self.secret {
-            Secret::Plain(tag) => tag,
+        let known = match &self.secret {
+            Secret::Plain(known) => known,
             Secret::Hashed { hash, verified } => match verified.get() {
-                Some(tag) => tag,
+                Some(known) => known,
                 None => return PasswordCheck::NeedsHash { bytes: hash.bytes },
             },
         };
-        match hmac::verify(key, password.as_bytes(), tag) {
+        match hmac::verify(key, password.as_bytes(), known.tag.as_ref()) {
             Ok(()) => PasswordCheck::Correct,
             Err(_) => PasswordCheck::Wrong,
         }
@@ -398,6 +439,13 @@ impl User {
 }
 
 impl Table {
+    fn digest_grants(&self) -> String {
+        let users = self.users.iter();
+        let users = users.map(|(name, user)| (name.as_str(), &user.grant, user.limits));
+        let all = Vec::from_iter(users.chain([(WILDCARD_USER, &self.anonymous, self.limits)]));
+        format!("{:?}", digest(&SHA256, format!("{all:?}").as_bytes()))
+    }
+
     /// Shares the cached passwords of the users whose hash is the same in `previous`.
     fn keep_verified(&mut self, previous: &Self) {
         for (username, user) in &mut self.users {
@@ -415,7 +463,8 @@ impl Table {
 
     fn new(file: &Path, entries: &[Entry], key: &hmac::Key) -> Result<Self, UsersError> {
         let mut table = Self {
-            users: HashMap::new(),
+            users: BTreeMap::new(),
+            digest: OnceLock::new(),
             anonymous: Grant::default(),
             limits: Limits::default(),
             hash_time_max: Duration::ZERO,
@@ -454,7 +503,7 @@ impl Table {
                 Secret::Hashed { hash, verified }
             } else {
                 table.plain += 1;
-                Secret::Plain(tag(key, password))
+                Secret::Plain(Known::new(key, password))
             };
             let user = User {
                 secret,
@@ -645,16 +694,11 @@ fn read(path: &Path) -> Result<Vec<Entry>, UsersError> {
     Ok(entries)
 }
 
-fn tag(key: &hmac::Key, password: &str) -> [u8; TAG_BYTES] {
-    let tag = hmac::sign(key, password.as_bytes());
-    let bytes = tag.as_ref().first_chunk::<TAG_BYTES>();
-    *bytes.expect("HMAC-SHA256 has 32 bytes")
-}
-
 /// The username whose permissions apply to every client.
 const WILDCARD_USER: &str = "*";
 const ALL_DATABASES: &str = "*";
-const TAG_BYTES: usize = 32;
+/// Bounds what each assessment of the health sends between the nodes.
+const COMPARED_PASSWORDS_MAX: usize = 500;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const USERS_MAX: usize = 10_000;
 
