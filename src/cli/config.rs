@@ -68,8 +68,7 @@ impl ServeConfig {
         let data_dir = flags.data_dir.clone().ok_or(ConfigError::MissingDataDir)?;
         let ignored_flags = take_ignored(&mut flags);
         check(&flags)?;
-        let log = log(&flags)?;
-        let queue = queue(&flags);
+        let (log, queue) = (log(&flags)?, queue(&flags));
         let http_adv_addr = flags.http_adv_addr.as_ref();
         let http_adv_addr = http_adv_addr.unwrap_or(&flags.http_addr).clone();
         let (join, join_http) = join_targets(&flags)?;
@@ -86,6 +85,7 @@ impl ServeConfig {
             join_interval: timing.join_interval,
             join,
             bootstrap_expect: flags.bootstrap_expect,
+            is_auth_off: http.is_auth_off,
             foreign_keys: flags.fk,
             open_timeout: flags.db_open_wait,
             checkpoint_wal_bytes: checkpoint_wal_bytes(flags.raft_snap_wal_size),

@@ -10,6 +10,7 @@ use runtime::auth::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
 
+use crate::cli::backup_settings::OFF;
 use crate::cli::config_error::{ConfigError, ValueError, check_duration};
 use crate::cli::http_flags::HttpFlags;
 
@@ -17,6 +18,8 @@ use crate::cli::http_flags::HttpFlags;
 #[derive(Clone, Debug)]
 pub(crate) struct HttpConfig {
     auth: Option<PathBuf>,
+    /// Whether `-auth` is explicitly `off`.
+    pub(crate) is_auth_off: bool,
     join_as: Option<String>,
     join_as_password_file: Option<PathBuf>,
     tls: Option<TlsOptions>,
@@ -56,7 +59,8 @@ pub(crate) enum HttpFileError {
 impl HttpConfig {
     /// Validates the flags. The host name in the listen address `http_addr` becomes an allowed
     /// host.
-    pub(crate) fn from_flags(flags: HttpFlags, http_addr: &str) -> Result<Self, ConfigError> {
+    pub(crate) fn from_flags(mut flags: HttpFlags, http_addr: &str) -> Result<Self, ConfigError> {
+        let is_auth_off = flags.auth.take_if(|file| file.as_os_str() == OFF).is_some();
         check_timeouts(&flags)?;
         let tls = tls_options(&flags)?;
         let otlp = flags.otlp.options()?;
@@ -78,6 +82,7 @@ impl HttpConfig {
         allow_hosts.push(http_addr.to_owned());
         Ok(Self {
             auth: flags.auth,
+            is_auth_off,
             join_as: flags.join_as,
             join_as_password_file: flags.join_as_password_file,
             tls,

@@ -11,7 +11,7 @@ use crate::cli::otlp_flags::OtlpFlags;
 #[derive(clap::Args)]
 pub(crate) struct HttpFlags {
     /// File with users, passwords and permissions, in rqlite's format. Without it, every client has
-    /// full access.
+    /// full access. Where the cluster has required a login, that needs the value `off`.
     #[arg(long, value_name = "FILE")]
     pub(crate) auth: Option<PathBuf>,
     /// User to authenticate as when joining a cluster that requires authentication.

@@ -26,6 +26,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::add_member::MemberChanges;
 use crate::consensus::Consensus;
 use crate::election::Elections;
+use crate::join_auth::HasUsersRequest;
 use crate::membership::Membership;
 use crate::peers::addresses::Addresses;
 use crate::peers::wire::{JoinReply, JoinRequest};
@@ -35,7 +36,7 @@ use crate::search::ClusterSearch;
 use crate::{lost_quorum, split_brain};
 use raft_log::Role;
 use runtime::bootstrap::DiscoveryResult;
-use runtime::call::{CallError, call};
+use runtime::call::{CallError, Rejection, call};
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
@@ -94,6 +95,8 @@ pub(crate) struct Joiner {
     health: Arc<Health>,
     endpoint: Endpoint,
     membership: Arc<Membership>,
+    /// Whether `-auth` is neither a file nor `off`.
+    lacks_auth: bool,
 }
 
 impl Joiner {
@@ -114,6 +117,7 @@ impl Joiner {
             health: Arc::clone(&env.health),
             endpoint: env.endpoint.clone(),
             membership: Arc::clone(membership),
+            lacks_auth: !env.authorizer.has_credential_store() && !env.options.is_auth_off,
         })
     }
 
@@ -324,7 +328,7 @@ impl Joiner {
             }
             tried.push(addr.clone());
             let peer = self.endpoint.peer(&addr, None);
-            match call(&peer, &request, JOIN_TIMEOUT).await {
+            match self.ask_to_join(&peer, &request).await {
                 Ok(JoinReply::NotLeader(leader)) => {
                     failure = JoinFailure::NoLeader;
                     lost_quorum::ask(&self.consensus, &self.health, &peer).await;
@@ -349,6 +353,23 @@ impl Joiner {
             }
         }
         Err(failure)
+    }
+
+    /// Sends one request, unless this node would expose the data of a cluster that has users.
+    async fn ask_to_join(
+        &self,
+        peer: &Peer,
+        request: &JoinRequest,
+    ) -> Result<JoinReply, CallError> {
+        if self.lacks_auth && !request.is_returning {
+            match call(peer, &HasUsersRequest, JOIN_TIMEOUT).await {
+                Ok(true) => return Ok(JoinReply::Unauthorized(LACKS_AUTH.to_owned())),
+                // Release 0.4 cannot tell, and leaves it to the check `flags`.
+                Ok(false) | Err(CallError::Rejected(Rejection::UnknownKind)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        call(peer, request, JOIN_TIMEOUT).await
     }
 
     /// Waits for the first connection to any of `addrs`, and moves the connected ones to the end.
@@ -447,6 +468,8 @@ impl Attempts {
 }
 
 const LEADERLESS_BEFORE_WARNING: u32 = 3;
+const LACKS_AUTH: &str = "not authorized: the cluster requires a login; start the node with -auth \
+    FILE and -join-as USER, or use `-auth off` to give every client full access to it";
 const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
      an empty data directory";
 const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of -rejoin=false, the node joins \

@@ -14,6 +14,11 @@ use parking_lot::Mutex;
 use runtime::auth::{Credentials, Permission};
 use runtime::authorizer::Authorizer;
 
+/// Asks whether a node runs with `-auth`.
+#[derive(serde::Deserialize, serde::Serialize)]
+pub struct HasUsersRequest;
+runtime::request!(HasUsers, Control, HasUsersRequest => bool);
+
 /// Why a node is not authorized to join. `required` names the permissions that would allow it.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinAuthError {

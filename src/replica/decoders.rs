@@ -15,6 +15,7 @@ use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::replica::active_requests::ActiveRequestsQuery;
 use consensus::host_heartbeats;
+use consensus::join_auth::HasUsersRequest;
 use consensus::match_index::MatchIndexRequest;
 use consensus::peers::append_frame;
 use consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
@@ -90,6 +91,7 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Samples => call::<SamplesRequest>(),
         Kind::SyncTime => call::<SyncTimeRequest>(),
         Kind::Remains => call::<RemainsRequest>(),
+        Kind::HasUsers => call::<HasUsersRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
     }

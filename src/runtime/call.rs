@@ -71,6 +71,8 @@ pub enum Kind {
     SyncTime,
     /// Asks a node without a leader how far its copy reaches.
     Remains,
+    /// Asks whether the peer runs with `-auth`.
+    HasUsers,
 }
 
 impl Kind {

@@ -190,6 +190,8 @@ pub struct DatabaseConfig {
     /// The credentials with which this node joins or bootstraps a cluster that requires
     /// authentication.
     pub join_as: Option<Credentials>,
+    /// Whether the node may run without users in a cluster that has required a login.
+    pub is_auth_off: bool,
     /// The size limit for the result rows of one request.
     pub result_bytes_max: usize,
     /// The rate, in bytes per second, of the background scrub, which verifies the checksums of the
@@ -264,6 +266,7 @@ impl DatabaseConfig {
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
             join_as: None,
+            is_auth_off: false,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,
             scrub_interval: SCRUB_INTERVAL,

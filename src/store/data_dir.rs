@@ -54,6 +54,31 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
     Ok(())
 }
 
+/// Keeps a node that has had users from starting without them by mistake. The file `auth-enabled`
+/// records that it had. Blocks.
+///
+/// # Errors
+///
+/// `Configuration` if the users are missing, and `Io` if the file cannot be changed.
+pub fn check_auth(options: &DatabaseConfig, has_users: bool) -> Result<(), Error> {
+    let marker = options.data_dir.join(AUTH_ENABLED);
+    match (is_used(&marker)?, has_users) {
+        (false, true) => match identity::write_durably(&options.data_dir, AUTH_ENABLED, &[]) {
+            Err(error) if error.is_disk_full() => Ok(()),
+            written => written,
+        },
+        (true, false) if options.is_auth_off => {
+            fs::remove_file(&marker).map_err(Error::io(format!("remove {}", marker.display())))
+        }
+        (true, false) => Err(Error::Configuration(
+            "this node has required a login, but -auth is missing; start it with the users file, \
+             or with `-auth off` to give every client full access"
+                .to_owned(),
+        )),
+        _ => Ok(()),
+    }
+}
+
 /// Rejects a directory that has no identity file but contains files that a node would write.
 fn expect_unused(dir: &Path) -> Result<(), Error> {
     if is_used(&dir.join(identity::FILE))? {
@@ -152,6 +177,7 @@ pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
     used.map_err(Error::io(format!("inspect {}", path.display())))
 }
 
+const AUTH_ENABLED: &str = "auth-enabled";
 const RESCUED: &str = "rescued-";
 
 /// The files that a node creates first, plus rqlite's `raft.db`: an operator who starts a node in

@@ -18,6 +18,7 @@ use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
 use crate::replica::Replica;
 use crate::replica::active_requests::report_active_requests;
+use consensus::join_auth::HasUsersRequest;
 use consensus::peers::wire;
 use consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
@@ -251,6 +252,10 @@ impl PeerHandler {
             Kind::Remains => {
                 let own = self.replica()?.group.progress.remains.own();
                 call.serve(|RemainsRequest| ready(Ok(own))).await
+            }
+            Kind::HasUsers => {
+                let has_users = self.0.resources.authorizer.has_credential_store();
+                call.serve(|HasUsersRequest| ready(Ok(has_users))).await
             }
             Kind::SyncTime => {
                 let sync = LatestSync::of(&self.replica()?.env.health);

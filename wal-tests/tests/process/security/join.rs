@@ -125,7 +125,7 @@ fn join_password_can_come_from_file() {
     std::fs::write(&password, "member-secret\n").unwrap();
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
     add(&mut cluster, 0, &["-auth", file.text()]);
-    let joins = ["-join-as", "member", "-join-as-password-file"];
+    let joins = ["-auth=off", "-join-as", "member", "-join-as-password-file"];
     add(
         &mut cluster,
         1,
