@@ -217,6 +217,8 @@ impl Databases {
             .on(&bulk)
             .spawn("drive the replicas", driver.run(jobs));
         tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
+        tasks.spawn("poll nodes", reporter.keep_polling());
+        tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
         tasks.spawn("log the promises", assessor.log_changes());
         let default = default.clone();
         let archive = default.config().backups.archive.value();
@@ -229,7 +231,6 @@ impl Databases {
             default.group().wait_catalog(None).await;
             nodes.update();
             let mut changes = catalog.subscribe();
-            tasks.spawn("poll nodes", reporter.keep_polling());
             tasks
                 .on(&bulk)
                 .spawn("supervise replicas", supervisor.run(statistics));
@@ -251,7 +252,6 @@ impl Databases {
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
-            tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
             tasks.spawn("review archives", reviewer.run());
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());

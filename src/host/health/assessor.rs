@@ -137,9 +137,7 @@ impl Assessor {
         let mut checks = monitor.health();
         add_evidence(&mut checks, &nodes, &evidence, recent);
         compare_settings(&mut checks, &nodes, &evidence);
-        if has_catalog {
-            compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
-        }
+        compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
         if mutants::is(Bug::DiskProblemIgnored) {
             checks
                 .findings

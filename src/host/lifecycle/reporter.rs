@@ -79,8 +79,12 @@ impl Reporter {
         self.nodes.poll(self.report()).await
     }
 
-    /// Polls the nodes once per second. Runs until the host closes.
+    /// Polls the nodes once per second, if there is an archive or a catalog. Runs until the host
+    /// closes.
     pub(crate) async fn keep_polling(self: Arc<Self>) {
+        if !self.default.config().is_archived {
+            self.default.group().wait_catalog(None).await;
+        }
         loop {
             self.poll().await;
             Timer::Health.wait().await;

@@ -77,7 +77,7 @@ impl Reviewer {
             self.differ_since.lock().get_or_insert_with(Instant::now);
             // Most likely, one view is only out of date.
             let _ = timeout(INTERVAL, operations.probe()).await;
-            if self.is_split() {
+            if self.is_split() && self.catalog.is_loaded() {
                 // Whichever store the operator keeps lacks what was uploaded to the other.
                 drop(timeout(SPLIT_AFTER, operations.record_loss()).await);
             }

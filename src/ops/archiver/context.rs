@@ -35,6 +35,8 @@ pub(super) enum ArchiveError {
     Detached,
     #[error("the timeline was deleted from the store")]
     Deleted,
+    #[error("it lacks commits that the leader has archived")]
+    Unshared,
     #[error("cannot stage a snapshot in the data directory: {0}")]
     Staging(std::io::Error),
     #[error(transparent)]

@@ -38,6 +38,8 @@ pub(super) struct Writer {
     session: Option<Session>,
     previous: Previous,
     pages: PageUploads,
+    /// The time of the last commit that the leader had archived at this follower's previous probe.
+    announced_us: Option<u64>,
 }
 
 impl Writer {
@@ -60,6 +62,7 @@ impl Writer {
             session: None,
             previous: Previous::None,
             pages: PageUploads::default(),
+            announced_us: None,
         }
     }
 
@@ -238,7 +241,18 @@ impl Writer {
             Some(catalog) => catalog.refresh().map(|()| catalog)?,
             none => none.insert(Catalog::load(store)?),
         };
-        self.follower_probes.finish(true);
+        // A directory that was copied to each node has the leader's timelines, but not their ends.
+        let leader = database.monitor().health().archive;
+        let latest = leader.and_then(|archive| Some(archive.recovery_window_us?.1));
+        let announced_us = std::mem::replace(&mut self.announced_us, latest).min(latest);
+        let heads = catalog
+            .timelines()
+            .filter_map(|timeline| timeline.head?.state);
+        let seen_us = heads.map(|state| state.time.0).max();
+        if seen_us.is_some() && seen_us < announced_us {
+            return Err(ArchiveError::Unshared);
+        }
+        self.follower_probes.finish(seen_us >= latest);
         let is_on_demand = self.context.policy.schedule.is_on_demand;
         let default = catalog.choose(None).ok().map(Timeline::id);
         let counts = |timeline: &&Timeline| {
@@ -278,6 +292,7 @@ impl Writer {
             Some(ArchiveError::Store(archive::Error::OtherCluster { .. })) => NAME_REMEDY,
             Some(ArchiveError::Store(archive::Error::Obsolete(_))) => OBSOLETE_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
+            Some(ArchiveError::Unshared) => UNSHARED_REMEDY,
             _ => STORE_REMEDY,
         };
         let failure = (error.map(|error| error.to_string()))
@@ -420,5 +435,7 @@ const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turnin
 const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \
                            cluster's, correct -cluster-name, or run `wallaby archive rename URL \
                            --cluster-name NAME`.";
+const UNSHARED_REMEDY: &str = "Let -archive lead to the same store on all nodes; a file:// URL \
+                               needs a shared file system.";
 const OBSOLETE_REMEDY: &str = "Restart the nodes with a new -archive URL.";
 const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";
