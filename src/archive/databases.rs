@@ -124,7 +124,7 @@ impl Store {
         Ok(Some(name.to_owned()))
     }
 
-    /// Stores the name of this handle's database, unless it has one.
+    /// Stores the name of this handle's database, under the current key.
     ///
     /// # Errors
     ///
@@ -132,10 +132,7 @@ impl Store {
     pub fn create_label(&self, name: &str) -> Result<(), Error> {
         let path = self.label_path();
         let text = format!("{LABEL_START}{name}\n");
-        match self.create_at(&path, self.encrypt(&path, text.as_bytes())?) {
-            Err(Error::Exists(_)) => Ok(()),
-            result => result,
-        }
+        self.replace_at(&path, self.encrypt(&path, text.as_bytes())?)
     }
 
     /// Deletes all objects of a database. The label goes first, so that what an interrupted

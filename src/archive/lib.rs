@@ -16,7 +16,7 @@
 //! [named database](Store::database) has the same layout under `databases/<ID>/`.
 //!
 //! Invariants:
-//! * Objects are never overwritten, except empty ones, and the cluster name by an operator.
+//! * Objects are never overwritten, except empty ones, labels, and the cluster name by an operator.
 //! * The key of a log object depends only on its predecessor, and the object is created
 //!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
 //! * A writer stores an anchor or page file only for an index up to which the timeline's log equals

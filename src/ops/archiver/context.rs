@@ -134,7 +134,7 @@ impl Context {
         name.map_or(Ok(()), |name| name.claim(&self.store))
     }
 
-    /// Stores the database's name beside its timelines, if they need one and have none.
+    /// Stores the database's name beside its timelines, if they need one.
     pub(super) fn store_label(&self) -> Result<(), ArchiveError> {
         if let Some(label) = &self.policy.label {
             self.store.create_label(&label()?)?;

@@ -335,6 +335,13 @@ impl Driver {
         if !self.probe_and_drain().await {
             return false;
         }
+        // The label would otherwise depend for ever on the key under which it was created.
+        let context = Arc::clone(&self.context);
+        let relabel =
+            move || context.store.key_fingerprints().is_empty() || context.store_label().is_ok();
+        if !self.context.policy.limits.small.run(relabel).await {
+            return false;
+        }
         let audit = Arc::clone(&self.audit).lock_owned().await;
         let due = audit.for_review(verifies);
         // An audit that fails may have requested a snapshot.

@@ -58,12 +58,34 @@ pub(super) fn record_loss(context: &Context, catalog: &Catalog) -> Result<(), Ar
     Ok(())
 }
 
+/// Records a loss if this node has dropped a key, on which a sleeping database may depend. Each
+/// node does so, because only the review after the last restart proves that none needs the key.
+/// The file `archive-keys` has the fingerprints of the node's last keys, one on each line.
+pub(super) fn follow_keys(context: &Context) -> Result<(), ArchiveError> {
+    let path = context.database.config().data_dir.join("archive-keys");
+    let known = std::fs::read_to_string(&path).unwrap_or_default();
+    let keys = context.store.key_fingerprints();
+    let keys = Vec::from_iter(keys.iter().map(u32::to_string));
+    let has_dropped = known.lines().any(|old| !keys.iter().any(|key| key == old));
+    if has_dropped && !context.store.database_ids()?.is_empty() {
+        Mark::Lost(timestamp::now().0).create(&context.store)?;
+    }
+    if known != keys.join("\n") {
+        // On a full disk the old file stays, and the next start repeats the review.
+        let staged = path.with_extension("new");
+        let written = std::fs::write(&staged, keys.join("\n"));
+        drop(written.and_then(|()| std::fs::rename(staged, path)));
+    }
+    Ok(())
+}
+
 /// Reports a problem until all databases have been reviewed after a loss.
 pub(super) fn loss_problem(catalog: &Catalog) -> Option<Problem> {
     let mut marks = catalog.marks().iter();
     marks.any(|mark| matches!(mark, Mark::Lost(_))).then(|| {
         Problem::critical(
-            "the archive is new or has lost objects, and may lack named databases",
+            "the archive is new, has lost objects, or has other keys or timelines than before, and \
+             may lack named databases",
             "Wait while the cluster wakes each database and uploads what is missing. The log of \
              this node names those that fail.",
         )

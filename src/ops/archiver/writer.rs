@@ -38,6 +38,8 @@ pub(super) struct Writer {
     session: Option<Session>,
     previous: Previous,
     pages: PageUploads,
+    /// Whether the keys must still be compared with those of the node's last run.
+    must_follow_keys: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
     announced_us: Option<u64>,
 }
@@ -47,6 +49,7 @@ impl Writer {
         let interval = context.options.incremental_interval;
         let schedule = context.policy.schedule;
         Self {
+            must_follow_keys: context.store.is_default(),
             context,
             is_leading: false,
             has_conflict: false,
@@ -70,16 +73,26 @@ impl Writer {
     pub(super) fn step(&mut self, is_leader: bool, watchdog: &Watchdog) -> bool {
         watchdog.reset();
         self.is_leading = is_leader;
+        let followed = self.follow_keys();
         let result = if is_leader {
             self.lead(watchdog)
         } else {
             self.follow()
         };
+        let result = result.and(followed);
         watchdog.reset();
         let has_succeeded = result.is_ok();
         *self.context.view.lock() = self.view().filter(|_| has_succeeded);
         self.report(result.err());
         has_succeeded
+    }
+
+    fn follow_keys(&mut self) -> Result<(), ArchiveError> {
+        if self.must_follow_keys {
+            marks::follow_keys(&self.context)?;
+            self.must_follow_keys = false;
+        }
+        Ok(())
     }
 
     fn view(&self) -> Option<host::ArchiveView> {
@@ -317,7 +330,9 @@ fn report_probe(context: &Context, catalog: &Catalog, conflict: Option<Problem>)
     // In a conflict, the marks may be meant for the other cluster.
     let own = conflict.is_none().then(|| catalog.marks().clone());
     context.update_findings(|findings| findings.marks = own.unwrap_or_default());
-    let problem = conflict.or_else(|| marks::loss_problem(catalog));
+    // A cluster without named databases has nothing to review.
+    let named = context.database.group().catalog();
+    let problem = conflict.or_else(|| named.and(marks::loss_problem(catalog)));
     context
         .database
         .monitor()
@@ -430,8 +445,9 @@ const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's
                             the network. Archiving resumes automatically.";
 const CONDITION_REMEDY: &str = "Restart the nodes with AWS_CONDITIONAL_PUT=disabled in their \
                                 environment, and let no other cluster write to this URL.";
-const KEY_REMEDY: &str = "Start the node with the archive's -archive-key. Turning encryption on or \
-                          off requires a new -archive URL.";
+const KEY_REMEDY: &str = "Start the node with the archive's -archive-key, including its earlier \
+                          keys. If one is lost, or to turn encryption on or off, use a new \
+                          -archive URL.";
 const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \
                            cluster's, correct -cluster-name, or run `wallaby archive rename URL \
                            --cluster-name NAME`.";
