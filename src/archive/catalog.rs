@@ -281,6 +281,12 @@ impl Catalog {
         })
     }
 
+    /// The timeline that an operator has selected last.
+    #[must_use]
+    pub fn selected(&self) -> Option<TimelineId> {
+        self.selection().map(|(_, selected, _)| selected)
+    }
+
     /// The latest selection: its sequence number, its timeline, and the newest timeline it covers.
     fn selection(&self) -> Option<(u32, TimelineId, TimelineId)> {
         let tags = self.timelines().flat_map(|timeline| &timeline.tags);

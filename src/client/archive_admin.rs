@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use archive::{ArchiveKey, Catalog, Depth, Folder, Mark, Store, Tag, TagKind, TimelineId, Window};
+use archive::{
+    ArchiveKey, Catalog, Depth, Folder, Mark, Store, Tag, TagKind, Timeline, TimelineId, Window,
+};
 use serde_json::json;
 
-use crate::archive_databases::{Named, Outcomes, Output, in_parallel};
+use crate::archive_databases::{CATALOG_ID, Named, Outcomes, Output, in_parallel, query_catalog};
 use crate::archive_flags::{TimelineFlags, with_spinner};
 use crate::error::{ClientError, UsageError};
 use crate::output::{note, report};
@@ -23,8 +25,7 @@ pub struct ArchiveFlags {
     /// The timeline.
     #[command(flatten)]
     pub source: TimelineFlags,
-    /// The database in the archive, which may be `default` (default: all for `snapshot` and
-    /// `acknowledge`, and otherwise the default database).
+    /// The database in the archive, which may be `default` (default: all).
     #[arg(
         long,
         env = "WALLABY_DATABASE",
@@ -47,7 +48,8 @@ pub struct ArchiveFlags {
 pub enum Action {
     /// Have the cluster upload a new snapshot of each database, and wait for them.
     Snapshot,
-    /// Make --timeline the default for restores. Deletes nothing.
+    /// Make --timeline, and the named databases of its cluster, the default for restores. Deletes
+    /// nothing.
     Select,
     /// Accept the gaps and corrupt objects that exist now, so that checks no longer fail on them.
     Acknowledge,
@@ -69,14 +71,7 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
     } = flags;
     match flags.action {
         Action::Snapshot => snapshot(flags)?,
-        Action::Select => {
-            let id = source.id().ok_or(UsageError::MissingTimeline)?;
-            source
-                .open(subject, flags.database.as_deref())?
-                .select(id)?;
-            let text = format!("Timeline {id} is now the default for restores.");
-            report(text, &json!({ "timeline": id.0 }));
-        }
+        Action::Select => select(flags)?,
         Action::Acknowledge => acknowledge_all(flags)?,
         Action::Rename => {
             let name = source
@@ -102,6 +97,74 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
         }
     }
     Ok(())
+}
+
+/// Selects a timeline of the default database, which names the group of the catalog. That in turn
+/// names the group of each database, whose timeline is selected too.
+fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
+    let id = flags.source.id().ok_or(UsageError::MissingTimeline)?;
+    let database = flags.database.as_deref();
+    let store = flags.source.store(&flags.subject, database)?;
+    let timelines = flags.source.open(&flags.subject, database)?;
+    let head = timelines.choose(Some(id))?.head;
+    let catalog = head.and_then(|head| head.state?.settings.catalog);
+    let catalog = catalog.filter(|_| database.is_none_or(str::is_empty));
+    if catalog.is_some() {
+        // A copied volume keeps its groups, so only the running cluster can tell its own commits.
+        Mark::Lost(archive::timestamp::now().0).create(&store)?;
+    }
+    timelines.select(id)?;
+    let mut outcomes = Outcomes::begin(|output, _| {
+        output
+            .lines
+            .push(format!("Timeline {id} is now the default for restores."));
+        output.json = json!({ "timeline": id.0 });
+        Ok(request_review(&store)?)
+    });
+    if let Some(catalog) = catalog {
+        let deadline = Instant::now() + REVIEW_TIMEOUT;
+        let catalog_store = store.database(CATALOG_ID);
+        select_group(&catalog_store, Some(catalog.group.0), deadline)?;
+        let query = "SELECT uuid, record -> 'group' FROM databases";
+        let groups = query_catalog(&catalog_store, None, query)?;
+        outcomes.cover_named(&store, None, |outcomes, all| {
+            outcomes.run(&all, |named, _| {
+                let group = groups.get(named.store.database_id());
+                let group = group.and_then(|group| group.as_ref()?.parse().ok());
+                Ok(select_group(&named.store, group, deadline)?)
+            });
+        });
+    }
+    outcomes.finish()
+}
+
+/// Selects the timeline that has all commits of `group`. If there is none, waits until `deadline`
+/// for the running cluster to resolve a conflict.
+fn select_group(
+    store: &Store,
+    group: Option<u128>,
+    deadline: Instant,
+) -> Result<(), archive::Error> {
+    loop {
+        let catalog = Catalog::load(store)?;
+        let writer = |timeline: &Timeline| Some(timeline.head?.state?.cluster.0);
+        let mut own = Vec::from_iter(catalog.timelines());
+        own.retain(|timeline| group.is_some() && writer(timeline) == group);
+        let is_newest =
+            |newest: &&&Timeline| own.iter().all(|other| catalog.contains(newest, other));
+        match (catalog.choose(None), own.iter().rfind(is_newest)) {
+            (Ok(default), _) if own.is_empty() || writer(default) == group => return Ok(()),
+            (_, Some(newest)) => return catalog.select(newest.id()),
+            (Err(archive::Error::Empty), None) => return Ok(()),
+            (_, None) if Instant::now() < deadline => sleep(POLL_MIN),
+            (Err(error), None) => return Err(error),
+            (Ok(_), None) => {
+                return Err(archive::Error::Ambiguous(
+                    own.iter().map(ToString::to_string).collect(),
+                ));
+            }
+        }
+    }
 }
 
 fn acknowledge_all(flags: &ArchiveFlags) -> Result<(), ClientError> {
@@ -310,3 +373,4 @@ impl Snapshots {
 }
 
 const POLL_MIN: Duration = Duration::from_millis(500);
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(60);

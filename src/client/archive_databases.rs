@@ -233,6 +233,24 @@ fn read_catalog(
     store: &Store,
     scratch: Option<&Path>,
 ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
+    query_catalog(
+        store,
+        scratch,
+        "SELECT uuid,
+             iif(record ->> 'is_purged', NULL, ifnull(name, record ->> 'name' || ' (deleted)'))
+         FROM databases
+         WHERE record ->> 'source' ISNULL
+             OR name NOTNULL AND record ->> 'source' <> 'Empty'
+                 AND record -> '$.source.Fork' ISNULL",
+    )
+}
+
+/// Runs a query for IDs and values on the newest state of the archived catalog.
+pub(crate) fn query_catalog(
+    store: &Store,
+    scratch: Option<&Path>,
+    sql: &str,
+) -> Result<BTreeMap<String, Option<String>>, ClientError> {
     let directory = scratch_dir(scratch)?;
     let file = directory.path().join("catalog.db");
     archive::restore(
@@ -243,14 +261,7 @@ fn read_catalog(
         &mut |_| {},
     )?;
     let connection = rusqlite::Connection::open(file)?;
-    let mut query = connection.prepare(
-        "SELECT uuid,
-             iif(record ->> 'is_purged', NULL, ifnull(name, record ->> 'name' || ' (deleted)'))
-         FROM databases
-         WHERE record ->> 'source' ISNULL
-             OR name NOTNULL AND record ->> 'source' <> 'Empty'
-                 AND record -> '$.source.Fork' ISNULL",
-    )?;
+    let mut query = connection.prepare(sql)?;
     let rows = query.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     Ok(rows.collect::<Result<_, _>>()?)
 }

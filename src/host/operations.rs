@@ -112,6 +112,8 @@ pub struct ReviewRequest {
     pub database: Option<DatabaseId>,
     /// Whether the request stays until the database passes a verification.
     pub is_damaged: bool,
+    /// Whether an operator has chosen this cluster over all others that have used the archive.
+    pub selects: bool,
 }
 
 /// Identifies a commit and the state after it, in a replica and in the archive alike.
@@ -224,7 +226,8 @@ pub trait Jobs: Send + Sync {
 
     /// On the leader, compares the archive with the database, uploads what is missing or was
     /// requested, and optionally verifies the archive. Returns whether the uploads are complete.
-    fn review(&self, verifies: bool) -> BoxFuture<'_, bool>;
+    /// With `selects`, this leader's timeline wins a conflict.
+    fn review(&self, verifies: bool, selects: bool) -> BoxFuture<'_, bool>;
 
     /// Does the periodic work that a sleeping database misses.
     fn maintain(&self) -> BoxFuture<'_, ()>;

@@ -211,6 +211,7 @@ impl Operations for DatabaseOperations {
                 name: mark.file(),
                 database,
                 is_damaged: matches!(mark, Mark::Damaged(_)),
+                selects: matches!(mark, Mark::Lost(_)) && self.archiver.get()?.is_selected(),
             })
         };
         let marks = self.archiver.get().map(ArchiverHandle::marks);

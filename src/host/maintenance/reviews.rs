@@ -171,12 +171,17 @@ impl Reviewer {
         queue.sort_unstable();
         queue.truncate(self.reviews_max * 4);
         let due: BTreeSet<DatabaseId> = queue.into_iter().map(|(.., uuid)| uuid).collect();
+        let selects = pending.keys().any(|request| request.selects);
         let reviews = stream::iter(due.clone()).map(|uuid| {
             let verifies = damaged.contains(&uuid);
             async move {
-                self.request(Review { uuid, verifies })
-                    .await
-                    .then_some(uuid)
+                self.request(Review {
+                    uuid,
+                    verifies,
+                    selects,
+                })
+                .await
+                .then_some(uuid)
             }
         });
         let reviews = reviews.buffer_unordered(self.reviews_max);
@@ -241,7 +246,14 @@ impl Reviewer {
     }
 
     /// Serves [`Review`].
-    pub(crate) async fn serve(&self, Review { uuid, verifies }: Review) -> Result<bool> {
+    pub(crate) async fn serve(
+        &self,
+        Review {
+            uuid,
+            verifies,
+            selects,
+        }: Review,
+    ) -> Result<bool> {
         let (key, _guard) = match self.catalog.by_uuid(uuid) {
             Some(record) => (
                 record.key(),
@@ -252,7 +264,7 @@ impl Reviewer {
         let replica = key.and_then(|key| self.table.get(key));
         let leader = replica.filter(|replica| replica.database().is_leader());
         match leader.and_then(|leader| leader.jobs()) {
-            Some(jobs) => Ok(jobs.review(verifies).await),
+            Some(jobs) => Ok(jobs.review(verifies, selects).await),
             None => Ok(false),
         }
     }

@@ -201,6 +201,8 @@ pub(crate) struct Archive(pub(crate) GroupKey);
 pub(crate) struct Review {
     pub(crate) uuid: DatabaseId,
     pub(crate) verifies: bool,
+    #[serde(default)]
+    pub(crate) selects: bool,
 }
 
 /// Has a leader restore a named database, or with `None` the default one.

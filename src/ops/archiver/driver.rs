@@ -128,8 +128,10 @@ impl Archiver {
 
     /// On the leader, compares the archive with the database, and uploads what is missing or was
     /// requested. Returns whether that is done. The checks report the defects that remain.
-    pub(crate) async fn review(&self, verifies: bool) -> bool {
-        self.driver.review(verifies).await
+    pub(crate) async fn review(&self, verifies: bool, selects: bool) -> bool {
+        let driver = &self.driver;
+        driver.review(verifies).await
+            || (selects && driver.select_own().await && driver.review(verifies).await)
     }
 
     pub(crate) fn handle(&self) -> ArchiverHandle {
@@ -188,6 +190,11 @@ impl ArchiverHandle {
     pub(crate) fn marks(&self) -> BTreeSet<Mark> {
         let marks = |driver: Arc<Driver>| driver.context.findings.lock().marks.clone();
         self.driver.upgrade().map(marks).unwrap_or_default()
+    }
+
+    pub(crate) fn is_selected(&self) -> bool {
+        let driver = self.driver.upgrade();
+        driver.is_some_and(|driver| driver.context.findings.lock().is_selected)
     }
 
     pub(crate) fn view(&self) -> Option<host::ArchiveView> {
@@ -346,6 +353,16 @@ impl Driver {
         let due = audit.for_review(verifies);
         // An audit that fails may have requested a snapshot.
         self.run_audit(audit, due).await || self.probe_and_drain().await
+    }
+
+    async fn select_own(&self) -> bool {
+        let writer = Arc::clone(&self.writer).lock_owned().await;
+        self.context
+            .policy
+            .limits
+            .small
+            .run(move || writer.select_own())
+            .await
     }
 
     async fn probe_and_drain(&self) -> bool {

@@ -13,6 +13,8 @@ use runtime::checks::{Check, Problem};
 pub(super) struct Findings {
     /// Empty unless this node leads the default database, and writes the default timeline.
     pub(super) marks: BTreeSet<Mark>,
+    /// Whether an operator has selected the timeline that this node writes.
+    pub(super) is_selected: bool,
     /// The problem of this archiver's last verification.
     pub(super) own: Option<Problem>,
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use archive::{Catalog, Mark, TagKind, Timeline};
+use archive::{Catalog, Mark, TagKind, Timeline, TimelineId};
 
 use super::attach::{Previous, attach};
 use super::context::{ArchiveError, Context, Progress};
@@ -119,6 +119,14 @@ impl Writer {
         self.has_conflict || (self.pages.failure.is_some() && !self.pages.is_running())
     }
 
+    /// Resolves a conflict in favour of this leader's timeline. Returns whether it has done so.
+    pub(super) fn select_own(&self) -> bool {
+        let attached = self.catalog.as_ref().zip(self.session.as_ref());
+        attached.is_some_and(|(catalog, session)| {
+            self.has_conflict && catalog.select(session.store.timeline()).is_ok()
+        })
+    }
+
     /// Makes the next step read the tags again.
     pub(super) fn probe_next(&mut self) {
         self.leader_probes.reset();
@@ -207,7 +215,7 @@ impl Writer {
             let has_work = requested >= session.snapshot
                 || catalog.marks().iter().any(|mark| *mark != Mark::Verified);
             self.leader_probes.finish(problem.is_none() && !has_work);
-            report_probe(context, catalog, problem);
+            report_probe(context, catalog, id, problem);
         }
         let timeline = catalog.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
@@ -326,10 +334,13 @@ impl Writer {
     }
 }
 
-fn report_probe(context: &Context, catalog: &Catalog, conflict: Option<Problem>) {
+fn report_probe(context: &Context, catalog: &Catalog, id: TimelineId, conflict: Option<Problem>) {
     // In a conflict, the marks may be meant for the other cluster.
     let own = conflict.is_none().then(|| catalog.marks().clone());
-    context.update_findings(|findings| findings.marks = own.unwrap_or_default());
+    context.update_findings(|findings| {
+        findings.marks = own.unwrap_or_default();
+        findings.is_selected = catalog.selected() == Some(id);
+    });
     // A cluster without named databases has nothing to review.
     let named = context.database.group().catalog();
     let problem = conflict.or_else(|| named.and(marks::loss_problem(catalog)));

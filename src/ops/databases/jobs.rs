@@ -59,9 +59,9 @@ impl Jobs for ReplicaJobs {
         archiver.is_some_and(|archiver| archiver.defers_eviction(reprieves))
     }
 
-    fn review(&self, verifies: bool) -> BoxFuture<'_, bool> {
+    fn review(&self, verifies: bool, selects: bool) -> BoxFuture<'_, bool> {
         match &self.archiver {
-            Some(archiver) => Box::pin(archiver.review(verifies)),
+            Some(archiver) => Box::pin(archiver.review(verifies, selects)),
             None => Box::pin(async { false }),
         }
     }
