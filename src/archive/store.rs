@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -122,6 +123,17 @@ impl Store {
                 )));
             }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
+            // Release 0.4 left these readable by all. The directory itself may have other uses.
+            for folder in ["databases", "ltx", CATALOG, "wallaby"].map(|name| path.join(name)) {
+                let is_public = |found: std::fs::Metadata| found.permissions().mode() & 0o007 != 0;
+                if folder.metadata().is_ok_and(is_public) {
+                    // Some shared file systems have fixed modes.
+                    drop(std::fs::set_permissions(
+                        folder,
+                        PermissionsExt::from_mode(0o700),
+                    ));
+                }
+            }
         }
         Self::open(address)
     }

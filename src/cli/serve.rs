@@ -98,6 +98,8 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
 /// Runs a node until SIGTERM or SIGINT, or until it goes out of service.
 pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     platform::prepare_for_many_threads();
+    // Archives and backups in a directory hold all data, and the key that signs tokens.
+    platform::make_new_files_private();
     logging::start(config.log);
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;

@@ -177,6 +177,11 @@ pub fn threads_max() -> usize {
         .unwrap_or(usize::MAX)
 }
 
+/// Keeps other users out of all files and directories that this process creates from now on.
+pub fn make_new_files_private() {
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+}
+
 /// Raises the soft limit on open files as far as possible, and returns the resulting limit.
 #[must_use]
 pub fn raise_open_file_limit() -> usize {
