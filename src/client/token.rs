@@ -8,6 +8,7 @@ use crate::cluster_flags::ClusterFlags;
 use crate::database::path;
 use crate::error::ClientError;
 use crate::output::{report, warn};
+use crate::prompt::confirm;
 use crate::status::text;
 use crate::switch::switch;
 
@@ -44,6 +45,16 @@ enum Action {
         /// Timeout of the requests of libSQL clients (default: -libsql-timeout of the nodes).
         #[arg(long, value_name = "DURATION")]
         libsql_timeout: Option<String>,
+    },
+    /// Replace the signing key, which ends the tokens of all databases.
+    Rotate {
+        /// How long the existing tokens stay valid, such as 12h or 7d (default: they end at once).
+        #[arg(long, value_name = "DURATION")]
+        grace: Option<String>,
+        /// Do not ask for confirmation.
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        yes: bool,
     },
     /// Revoke all tokens of a database.
     Revoke {
@@ -82,6 +93,22 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             operation.extend(timeout.map(|timeout| format!("&libsql_timeout={timeout}")));
             let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;
             report(text(&reply["jwt"]), &reply);
+        }
+        Action::Rotate { grace, yes } => {
+            let when = grace
+                .as_ref()
+                .map_or("now".to_owned(), |grace| format!("in {grace}"));
+            let effect = format!("The existing tokens of all databases end {when}.");
+            confirm(*yes, &effect)?;
+            let mut path = "/v1/organizations/default/groups/default/auth/rotate".to_owned();
+            path.extend(
+                grace
+                    .as_ref()
+                    .map(|grace| format!("?grace={}", percent_encode(grace))),
+            );
+            cluster.post_idempotent(&path, &json!({}))?;
+            let json = json!({ "rotated": true, "grace": grace });
+            report(format_args!("Replaced the signing key. {effect}"), &json);
         }
         Action::Revoke { name } => {
             cluster.post_idempotent(&path(name, "/auth/rotate")?, &json!({}))?;

@@ -27,6 +27,8 @@ pub(crate) struct Records {
     load: BTreeMap<String, usize>,
     /// The seed of the key that signs tokens, or `None` until the catalog has been read.
     pub(crate) token_secret: Option<[u8; 32]>,
+    /// Earlier seeds, each with the Unix time at which its tokens expire.
+    retired_secrets: Vec<([u8; 32], u64)>,
     /// The copy has every change that was acknowledged before this time.
     confirmed_at: Option<Instant>,
 }
@@ -48,6 +50,14 @@ impl Catalog {
     #[must_use]
     pub fn token_secret(&self) -> Option<[u8; 32]> {
         self.0.borrow().token_secret
+    }
+
+    /// The seeds whose tokens are valid at this Unix time.
+    pub(crate) fn accepted_secrets(&self, now_seconds: u64) -> Vec<[u8; 32]> {
+        let records = self.0.borrow();
+        let retired = records.retired_secrets.iter();
+        let valid = retired.filter_map(|(secret, end)| (now_seconds < *end).then_some(*secret));
+        records.token_secret.into_iter().chain(valid).collect()
     }
 
     /// The number of records, including those of deleted databases.

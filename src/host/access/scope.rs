@@ -70,8 +70,11 @@ pub(super) enum Rejection {
 pub(super) fn check(catalog: &Catalog, text: &str) -> Result<Arc<Token>, Rejection> {
     use LoginError::{CatalogUnavailable, ExpiredToken, InvalidToken, RevokedToken};
     use Rejection::{Final, UnlessStale};
-    let secret = catalog.token_secret().ok_or(UnlessStale(InvalidToken))?;
-    let token = Token::verify(text, &secret).ok_or(Final(InvalidToken))?;
+    let secrets = catalog.accepted_secrets(now().as_secs());
+    if secrets.is_empty() {
+        return Err(UnlessStale(InvalidToken));
+    }
+    let token = Token::verify(text, &secrets).ok_or(Final(InvalidToken))?;
     if token.expires_at.is_some_and(|at| at <= now().as_secs()) {
         return Err(Final(ExpiredToken));
     }

@@ -121,19 +121,32 @@ impl Token {
         }
     }
 
-    /// Returns the content of a token that `secret` has signed. It may be expired or revoked.
-    pub(super) fn verify(text: &str, secret: &[u8; 32]) -> Option<Arc<Self>> {
-        /// The cache of verified tokens, keyed by a hash of the secret and the token. Forged tokens
-        /// never enter the cache.
+    /// Returns the content of a token that one of `secrets` has signed. It may be expired or
+    /// revoked.
+    pub(super) fn verify(text: &str, secrets: &[[u8; 32]]) -> Option<Arc<Self>> {
+        /// The cache of verified tokens, keyed by a hash of the secrets and the token. Forged
+        /// tokens never enter the cache.
         static VERIFIED: RwLock<BTreeMap<Vec<u8>, Arc<Token>>> = RwLock::new(BTreeMap::new());
         if text.len() > TOKEN_BYTES_MAX {
             return None;
         }
-        let key = digest::digest(&digest::SHA256, &[secret, text.as_bytes()].concat());
+        let key = digest::digest(
+            &digest::SHA256,
+            &[
+                &(secrets.len() as u64).to_le_bytes(),
+                secrets.as_flattened(),
+                text.as_bytes(),
+            ]
+            .concat(),
+        );
         if let Some(token) = VERIFIED.read().get(key.as_ref()) {
             return Some(Arc::clone(token));
         }
-        let token = Arc::new(Self::decode(text, secret)?);
+        let token = Arc::new(
+            secrets
+                .iter()
+                .find_map(|secret| Self::decode(text, secret))?,
+        );
         let mut verified = VERIFIED.write();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
@@ -221,7 +234,7 @@ mod tests {
     fn cached_token_is_invalid_under_another_secret() {
         let text = token().sign(&SECRET);
         assert!(text.starts_with(ENCODED_HEADER));
-        assert!(Token::verify(&text, &SECRET).is_some());
-        assert!(Token::verify(&text, &[8; 32]).is_none());
+        assert!(Token::verify(&text, &[SECRET]).is_some());
+        assert!(Token::verify(&text, &[[8; 32]]).is_none());
     }
 }

@@ -182,6 +182,10 @@ impl CatalogStore {
                 break (changes.total, changes.token_secret);
             }
         };
+        if self.copy.token_secret() != Some(token_secret) {
+            let retired = tables.retired_secrets().await?;
+            self.copy.modify(|copy| copy.retired_secrets = retired);
+        }
         let mut removed = Vec::new();
         if usize::try_from(total) != Ok(self.copy.count()) {
             let uuids = tables.uuids().await?;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
@@ -40,14 +40,49 @@ pub(crate) struct Changes {
 impl Tables<'_> {
     /// Creates the tables and the secret, unless they exist.
     pub(crate) async fn create(self) -> Result<()> {
-        let mut secret = vec![0; 32];
-        getrandom::fill(&mut secret).map_err(DatabaseError::unavailable)?;
         let insert = "INSERT INTO catalog SELECT 0, ? WHERE NOT EXISTS (SELECT * FROM catalog)";
+        let statements = [statement(SCHEMA, []), statement(insert, [new_secret()?])];
+        self.run(RequestKind::Execute, statements).await.map(drop)
+    }
+
+    /// Replaces the secret. The last few that were valid remain so for at most `grace`.
+    pub(crate) async fn rotate_secret(self, grace: Option<Duration>) -> Result<()> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let end = grace.map_or(0, |grace| {
+            now.saturating_add(grace).as_secs().saturating_add(1)
+        });
+        let end = || [Value::Integer(end.try_into().unwrap_or(i64::MAX))];
+        let create = "CREATE TABLE IF NOT EXISTS retired(secret BLOB, expires_at INTEGER)";
+        let prune = "DELETE FROM retired WHERE expires_at <= unixepoch()
+            OR rowid NOT IN (SELECT rowid FROM retired ORDER BY 1 DESC LIMIT 4)";
         let statements = [
-            statement(SCHEMA, []),
-            statement(insert, [Value::Blob(secret)]),
+            statement(create, []),
+            statement("UPDATE retired SET expires_at = min(expires_at, ?)", end()),
+            statement(
+                "INSERT INTO retired SELECT token_secret, ? FROM catalog",
+                end(),
+            ),
+            statement(prune, []),
+            statement("UPDATE catalog SET token_secret = ?", [new_secret()?]),
         ];
         self.run(RequestKind::Execute, statements).await.map(drop)
+    }
+
+    /// The earlier secrets, each with the Unix time at which its tokens expire.
+    pub(crate) async fn retired_secrets(self) -> Result<Vec<([u8; 32], u64)>> {
+        let exists = "SELECT 1 FROM sqlite_schema WHERE name = 'retired'";
+        if self.integer(exists).await?.is_none() {
+            return Ok(Vec::new());
+        }
+        let query = statement("SELECT secret, expires_at FROM retired", []);
+        let [rows] = self.run(RequestKind::Query, [query]).await?;
+        let secrets = rows.iter().filter_map(|row| match &row[..] {
+            [Value::Blob(secret), Value::Integer(end)] => {
+                Some((secret[..].try_into().ok()?, u64::try_from(*end).ok()?))
+            }
+            _ => None,
+        });
+        Ok(secrets.collect())
     }
 
     /// Forgets all replicas, which were those of a lost cluster.
@@ -304,6 +339,12 @@ pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<DatabaseRecord>> {
 
 pub(crate) fn unavailable(cause: &dyn std::fmt::Display) -> DatabaseError {
     DatabaseError::Unavailable(format!("the catalog of databases is unavailable: {cause}"))
+}
+
+fn new_secret() -> Result<Value> {
+    let mut secret = vec![0; 32];
+    getrandom::fill(&mut secret).map_err(DatabaseError::unavailable)?;
+    Ok(Value::Blob(secret))
 }
 
 fn statement(sql: &str, values: impl IntoIterator<Item = Value>) -> Statement {

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
+use crate::catalog::tables::Tables;
 use crate::error::{DatabaseError, Result};
 use crate::groups::catalog_group::CatalogBootstrapper;
 use crate::lifecycle::machine::IfBroken;
@@ -326,6 +327,28 @@ impl DatabasesAdmin {
         )
         .await
         .map(drop)
+    }
+
+    /// Replaces the key that signs the tokens of all databases. Existing tokens stay valid for
+    /// `grace`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// The catalog is unavailable, or a node of 0.4, which knows only one key, may still run.
+    pub async fn rotate_signing_key(&self, grace: Option<Duration>) -> Result<()> {
+        self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
+        let settings = self.default.archiving().applied_state()?.settings;
+        if settings.catalog.is_none() {
+            // The first named database creates the first key.
+            return Ok(());
+        } else if grace.is_some() && settings.cluster_version < wal::ClusterVersion::V0_5 {
+            let reason = "a grace period needs a finalized upgrade; run `wallaby members finalize`";
+            return Err(DatabaseError::Invalid(reason.to_owned()));
+        }
+        Tables(&self.catalog.replica().await?)
+            .rotate_secret(grace)
+            .await?;
+        self.catalog.refresh().await
     }
 
     /// Gives a database that has lost its quorum new replicas: from the copy `from`, or else from

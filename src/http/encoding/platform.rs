@@ -193,6 +193,15 @@ pub(crate) fn token_lifetime(text: Option<&str>) -> Result<Option<Duration>, Dat
     lifetime.ok_or_else(|| invalid("expiration", text, "never, or a duration like 2w1d30m"))
 }
 
+/// Parses how long a replaced signing key stays valid.
+pub(crate) fn grace_period(text: Option<&str>) -> Result<Option<Duration>, DatabaseError> {
+    let parse = |text| {
+        let period = token_lifetime(Some(text)).ok().flatten();
+        period.ok_or_else(|| invalid("grace", text, "a positive duration like 12h or 7d"))
+    };
+    text.map(parse).transpose()
+}
+
 /// Parses a parameter that is on if it has no value.
 pub(crate) fn switch(name: &str, value: Option<&str>) -> Result<bool, DatabaseError> {
     match value {

@@ -39,6 +39,7 @@ enum Operation {
     Timelines,
     IssueToken,
     RevokeTokens,
+    RotateKey,
     Undelete,
     Recover,
     Restore,
@@ -102,6 +103,9 @@ impl Operation {
     /// Returns the operation of a request, and the name in its path.
     fn of<'a>(method: &str, path: &'a str) -> Option<(Self, &'a str)> {
         let segments: Vec<&str> = path.trim_end_matches('/').split('/').collect();
+        if let ["", "v1", "organizations", _, "groups", _, "auth", "rotate"] = segments[..] {
+            return (method == "POST").then_some((Self::RotateKey, ""));
+        }
         let ["", "v1", "organizations", _, "databases", rest @ ..] = &segments[..] else {
             return None;
         };
@@ -133,6 +137,7 @@ impl Operation {
                 | (Self::List, "deleted" | "group")
                 | (Self::Get, "replicas")
                 | (Self::Delete, "purge")
+                | (Self::RotateKey, "grace")
                 | (
                     Self::IssueToken,
                     "authorization"
@@ -186,6 +191,10 @@ impl Call<'_> {
                 json!({ "jwt": issuer.issue_token(name, access, options, lifetime).await? })
             }
             Operation::RevokeTokens => admin.revoke_tokens(name).await.map(|()| json!({}))?,
+            Operation::RotateKey => {
+                let grace = platform::grace_period(parameter("grace"))?;
+                admin.rotate_signing_key(grace).await.map(|()| json!({}))?
+            }
             Operation::Undelete => {
                 json!({ "database": self.describe(&*admin.undelete(name).await?) })
             }

@@ -615,6 +615,22 @@ paths:
         '200': {$ref: '#/components/responses/Object'}
         '4XX': {$ref: '#/components/responses/Rejected'}
         '503': {$ref: '#/components/responses/Unfinished'}
+  /v1/organizations/{organization}/groups/default/auth/rotate:
+    parameters:
+      - $ref: '#/components/parameters/organization'
+    post:
+      operationId: rotateSigningKey
+      summary: Replace the key that signs the tokens of all databases
+      security: [bearer: [databases], basic: [databases], {}]
+      parameters:
+        - name: grace
+          in: query
+          description: How long existing tokens stay valid, such as 7d. By default they end at once.
+          schema: {type: string}
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unfinished'}
   /v1/organizations/{organization}/databases/{database}/undelete:
     parameters:
       - $ref: '#/components/parameters/organization'

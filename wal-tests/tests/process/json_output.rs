@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 47] = [
+const EXAMPLES: [(&str, &str); 48] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -63,6 +63,7 @@ const EXAMPLES: [(&str, &str); 47] = [
     ("top", "/missing_nodes"),
     ("token create acme", "/jwt"),
     ("token revoke acme", "/revoked"),
+    ("token rotate -yes", "/rotated"),
     ("database delete acme -yes", "/deleted"),
     ("database undelete acme", "/Name"),
     ("demo -once", "/message"),
