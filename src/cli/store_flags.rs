@@ -55,6 +55,11 @@ pub(crate) struct StoreFlags {
     /// Name of the cluster whose archive or backup -auto-restore copies (default: -cluster-name).
     #[arg(long, value_name = "NAME")]
     auto_restore_name: Option<ClusterName>,
+    /// This cluster replaces the one that -auto-restore copies, so the tokens of that one stay
+    /// valid. Implied if -auto-restore and -archive are the same.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = client::switch, value_name = "BOOL")]
+    auto_restore_replaces: bool,
     /// Name that the archive and automatic backups record. A cluster with another name, or none,
     /// can neither write to them nor restore from them. Must be the same on every voter.
     #[arg(long, value_name = "NAME")]
@@ -72,6 +77,8 @@ pub(crate) struct StoreConfig {
     pub(crate) restore: Option<RestoreFrom>,
     pub(crate) restore_key: Option<PathBuf>,
     pub(crate) restore_name: Option<ClusterName>,
+    /// Whether the restored cluster takes the place of the original.
+    pub(crate) replaces_original: bool,
 }
 
 impl StoreFlags {
@@ -139,6 +146,7 @@ impl StoreFlags {
                 .map(|from| backup_config::restore(from))
                 .transpose()?,
             restore_name: restore_name.cloned(),
+            replaces_original: self.auto_restore_replaces,
             restore_key: match &self.auto_restore_key {
                 None => self.archive_key.clone(),
                 Some(file) => Some(file).filter(is_given).map(PathBuf::from),

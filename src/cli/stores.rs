@@ -50,6 +50,7 @@ impl Stores {
                     address: address.clone(),
                     key: config.restore_key.clone(),
                     cluster_name: config.restore_name.clone(),
+                    is_replaced: config.replaces_original,
                 })
             }
             _ => None,

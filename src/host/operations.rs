@@ -38,6 +38,9 @@ pub trait Operations: Debug + Send + Sync {
         source: Option<DatabaseId>,
     ) -> BoxFuture<'_, Result<Option<serde_json::Value>, DatabaseError>>;
 
+    /// Whether a restored catalog comes from the archive of a cluster that may still run.
+    fn is_copy(&self) -> BoxFuture<'_, Result<bool, DatabaseError>>;
+
     /// The databases in the archive that the cluster is restored from.
     fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>>;
 

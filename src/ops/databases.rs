@@ -163,6 +163,10 @@ impl Operations for DatabaseOperations {
         }))
     }
 
+    fn is_copy(&self) -> BoxFuture<'_, Result<bool, DatabaseError>> {
+        Box::pin(self.run(&self.limits.small, Archives::is_copy))
+    }
+
     fn list(&self) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, Archives::list))
     }

@@ -204,6 +204,13 @@ impl Seeds {
         let held = self.adopter.held().await?;
         let mut findings = Findings::default();
         if plan.source == Source::Archive {
+            if self.operations()?.is_copy().await? {
+                tables.rotate_secret(None).await?;
+                tracing::warn!(
+                    "this cluster is a copy, and rejects the tokens of the original; to keep \
+                     them, restore again with -auto-restore-replaces"
+                );
+            }
             // The bootstrapper has the best surviving replica, if there is any.
             let mut salvaged = None;
             if let Some(old) = old {

@@ -24,6 +24,8 @@ pub struct SourceArchive {
     pub key: Option<PathBuf>,
     /// The name that the archive must have, unless it has none.
     pub cluster_name: Option<ClusterName>,
+    /// Whether the operator has said that this cluster replaces the one that wrote the archive.
+    pub is_replaced: bool,
 }
 
 /// The archives that can hold a database. The cluster's own takes precedence.
@@ -163,6 +165,14 @@ impl Archives {
             end.is_some_and(|end| end.index >= commit || end.time > time)
                 && timeline.had_snapshot()?,
         )
+    }
+
+    pub(super) fn is_copy(&self) -> Result<bool, Error> {
+        if self.source.as_ref().is_none_or(|source| source.is_replaced) {
+            return Ok(false);
+        }
+        let own = timelines(self.own()?, Some(DatabaseId::CATALOG))?;
+        Ok(own.as_ref().map_or(Ok(None), restorable)?.is_none())
     }
 
     fn own_ids(&self) -> Result<BTreeSet<String>, Error> {
