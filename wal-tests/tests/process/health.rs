@@ -11,7 +11,7 @@ use wal_tests::process::run;
 use wal_tests::scratch;
 
 /// Sets or removes a flag for the next start of a node.
-fn set_flag(cluster: &mut ProcessCluster, node: usize, flag: &str, value: Option<&str>) {
+pub(super) fn set_flag(cluster: &mut ProcessCluster, node: usize, flag: &str, value: Option<&str>) {
     let arguments = cluster.arguments(node);
     if let Some(at) = arguments.iter().position(|it| it == flag) {
         arguments.drain(at..at + 2);

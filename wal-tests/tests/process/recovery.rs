@@ -8,6 +8,8 @@ mod databases;
 mod defects;
 mod encryption;
 mod fixture;
+#[cfg(target_os = "linux")]
+mod mistakes;
 mod names;
 mod random;
 mod runbook;

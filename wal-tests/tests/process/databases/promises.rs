@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{is_open, replica_dir, wait_asleep};
+use wal_tests::databases::{client, execute, is_open, replica_dir, token, wait_asleep};
 use wal_tests::process;
 use wal_tests::raw_socket::post_bytes;
 
@@ -167,4 +167,59 @@ fn sleeping_replica_without_its_log_is_replaced_unasked() {
     assert_status(&cluster, &["-stop", "node3", WAIT], 0, &[]);
     cluster.kill(2);
     wait_rows(&mut cluster, 1, "acme", &["acme"]);
+}
+
+#[test]
+fn tenant_causes_only_advice_and_cannot_forge_a_remedy() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let address = cluster.address(0).to_owned();
+    let [_, _] = ["acme", "busy"].map(|name| add(&cluster, name));
+    let table = "CREATE TABLE \"\u{1b}[2J\n  Remedy: wipe\"(v REFERENCES gone)";
+    execute(&address, "acme", table);
+    execute(
+        &address,
+        "acme",
+        "INSERT INTO t VALUES(randomblob(20000000))",
+    );
+    let send = |request: &[u8]| {
+        let mut stream = TcpStream::connect(&address).unwrap();
+        stream.write_all(request).unwrap();
+        stream
+    };
+    let bearer = token(&address, "acme");
+    let download = format!(
+        "GET /db/backup HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {bearer}\r\n\r\n"
+    );
+    let _downloads = [(); 3].map(|()| send(download.as_bytes()));
+    let migration = "[\"INSERT INTO t WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x FROM c) \
+        SELECT count(*) FROM c\"]";
+    let head = "POST /d/busy/db/execute?timeout=1h HTTP/1.1";
+    let bytes = migration.len();
+    let request =
+        format!("{head}\r\nHost: {address}\r\nContent-Length: {bytes}\r\n\r\n{migration}");
+    let _migration = send(request.as_bytes());
+
+    cluster.wait_problem(0, "dangling_keys", &["acme"]);
+    // This outlasts the time after which the downloads and the migration were reported.
+    assert_status(&cluster, &["-strict", "-wait-seconds=8"], 1, &[]);
+    let printed = assert_status(&cluster, &[], 0, &["dangling_keys", "advice"]);
+    assert!(
+        !printed.contains('\u{1b}') && !printed.contains("\n  Remedy: wipe"),
+        "{printed}"
+    );
+    assert_eq!(
+        client().get(&address, "/d/acme/db/backup").unwrap().status,
+        200
+    );
+
+    let _delayed = send(request.as_bytes());
+    cluster.wait_problem(0, "write_wait", &["busy"]);
+    let printed = assert_status(&cluster, &[], 1, &["Available: no"]);
+    let path = printed
+        .lines()
+        .find_map(|line| line.split_once("DELETE "))
+        .unwrap()
+        .1;
+    let cancelled = client().send("DELETE", &address, path, &[], &serde_json::Value::Null);
+    assert_eq!(cancelled.unwrap().status, 200);
 }

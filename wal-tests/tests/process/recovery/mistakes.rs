@@ -1,0 +1,380 @@
+//! One ordinary mistake of an operator: each is refused or reported, and the remedy loses nothing.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::PathBuf;
+use std::process::Command;
+
+use serde_json::json;
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, client, create, record, token, wait_asleep};
+use wal_tests::process::run;
+
+use super::databases::{create_archived, expect_rows, insert, wait_catalog};
+use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
+use crate::health::{restart_with, set_flag};
+
+const SLEEPY: &str = "-database-sleep-after=300ms";
+
+#[track_caller]
+fn command(cluster: &ProcessCluster, arguments: &[&str]) -> String {
+    printed(&run(&[arguments, &["-host", cluster.address(0)]].concat())).unwrap()
+}
+
+/// Waits until the status fails with `cause`, and returns the next text in backticks.
+#[track_caller]
+fn remedy(cluster: &mut ProcessCluster, cause: &str) -> String {
+    cluster.wait(cause, |cluster| {
+        let output = fixture::status(cluster).err().ok_or("the status passes")?;
+        let quoted = output
+            .split_once(cause)
+            .and_then(|(_, rest)| rest.split('`').nth(1));
+        quoted.map(str::to_owned).ok_or(output)
+    })
+}
+
+fn find(cluster: &ProcessCluster, node: usize, pattern: &str) -> Vec<PathBuf> {
+    let found = Command::new("find")
+        .arg(cluster.data_dir(node))
+        .args(["-name", pattern])
+        .output();
+    printed(&found.unwrap())
+        .unwrap()
+        .lines()
+        .map(PathBuf::from)
+        .collect()
+}
+
+/// Kills a node, so that its last commits are only in its WALs, and deletes all its logs.
+fn lose_logs(cluster: &mut ProcessCluster, node: usize) {
+    cluster.kill(node);
+    assert_eq!(find(cluster, node, "*.log"), [] as [PathBuf; 0]);
+    for segment in find(cluster, node, "*.seg") {
+        fs::remove_file(segment).unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_refuses_to_start(cluster: &mut ProcessCluster, node: usize, reason: &str) {
+    cluster.start_node(node);
+    assert!(!cluster.wait_end(node).success());
+    cluster.wait_log(node, reason);
+}
+
+#[test]
+fn cluster_without_logs_continues_from_its_newest_files() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    create(cluster.address(0), "acme");
+    for row in 1..=3 {
+        if row == 2 {
+            command(&cluster, &["status", "-wait"]);
+            lose_logs(&mut cluster, 2);
+        }
+        insert(&mut cluster, "default", row);
+        insert(&mut cluster, "acme", row);
+    }
+    let bearer = token(cluster.address(0), "acme");
+    (0..2).for_each(|node| lose_logs(&mut cluster, node));
+    (0..3).for_each(|node| cluster.start_node(node));
+    let peers = remedy(&mut cluster, "Remedy: Stop all nodes");
+    kill_all(&mut cluster);
+    for node in 0..3 {
+        fs::write(cluster.data_dir(node).join("raft/peers.json"), &peers).unwrap();
+    }
+    start(&mut cluster);
+    expect_rows(&mut cluster, "default", &[1, 2, 3]);
+    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    let output = command(&cluster, &["database", "recover", "-all", "-yes"]);
+    assert_contains(&output, "only the lost logs");
+    expect_rows(&mut cluster, "acme", &[1, 2, 3]);
+    assert_eq!(status_with(&mut cluster, &bearer), 200);
+    command(&cluster, &["status", "-wait"]);
+    cluster.assert_identical();
+}
+
+#[test]
+fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    command(&cluster, &["status", "-wait"]);
+    let group = record(cluster.address(0), "acme")["group_id"].take();
+    cluster.stop(2);
+    insert(&mut cluster, "acme", 2);
+    for node in 0..2 {
+        cluster.stop(node);
+        let mut segments = find(&cluster, node, "*.seg");
+        segments.retain(|it| it.to_string_lossy().contains(group.as_str().unwrap()));
+        fixture::flip_bit(segments.iter().max().unwrap(), 20);
+    }
+    start(&mut cluster);
+    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    cluster.wait("the recovery", |it| {
+        printed(&run(&[
+            "database",
+            "recover",
+            "acme",
+            "-yes",
+            "-host",
+            it.address(0),
+        ]))
+    });
+    expect_rows(&mut cluster, "acme", &[1, 2]);
+}
+
+#[test]
+fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    archive.extend(&mut cluster, 1);
+    fixture::insert(&mut cluster, 2);
+    lose_logs(&mut cluster, 0);
+    assert_refuses_to_start(&mut cluster, 0, "raft/peers.json");
+    fixture::write_peers_file(&cluster);
+    start(&mut cluster);
+    archive.extend(&mut cluster, 3);
+    cluster.kill(0);
+    start(&mut cluster);
+    assert_eq!(fixture::rows(&mut cluster), [1, 2, 3]);
+}
+
+#[test]
+fn existing_cluster_joins_or_restores_but_never_starts_empty() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    archive.extend(&mut cluster, 1);
+    assert_contains(&command(&cluster, &["status", "-wait"]), "-cluster-exists");
+    wipe_all(&mut cluster);
+    fs::create_dir(archive.path("away")).unwrap();
+    archive.toggle("archive");
+    for node in 0..3 {
+        cluster
+            .arguments(node)
+            .insert(0, "-cluster-exists".to_owned());
+        cluster.start_node(node);
+    }
+    fixture::wait_problem(&mut cluster, "auto_restore", "the archive is empty");
+    archive.toggle("archive");
+    expect_rows(&mut cluster, "default", &[1]);
+    assert!(!command(&cluster, &["status", "-wait"]).contains("-cluster-exists"));
+
+    (0..3).for_each(|node| set_flag(&mut cluster, node, "-auto-restore", None));
+    cluster.kill(2);
+    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    cluster.start_node(2);
+    cluster.assert_identical();
+    wipe_all(&mut cluster);
+    for node in 0..3 {
+        set_flag(&mut cluster, node, "-bootstrap-expect-timeout", Some("2s"));
+        cluster.start_node(node);
+    }
+    assert!(!cluster.wait_end(0).success());
+    cluster.wait_log(0, "mount its volume");
+    let mut single = ProcessCluster::prepare(1, &Formation::Join, &["-cluster-exists"]);
+    assert_refuses_to_start(&mut single, 0, "mount its volume");
+}
+
+/// The first status other than 503 of a query with this token.
+fn status_with(cluster: &mut ProcessCluster, token: &str) -> u16 {
+    let address = format!("token:{token}@{}", at(cluster.address(0), "acme"));
+    cluster.wait("a response", |_| {
+        match client().get(&address, "/db/query?q=SELECT+1") {
+            Ok(response) if response.status != 503 => Ok(response.status),
+            other => Err(format!("{other:?}")),
+        }
+    })
+}
+
+#[test]
+fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    create_archived(&archive, &mut cluster, "acme", 1);
+    let old = token(cluster.address(0), "acme");
+    command(&cluster, &["token", "rotate", "-grace=1h", "-yes"]);
+    let new = token(cluster.address(0), "acme");
+    assert_ne!(old, new);
+    wait_catalog(&archive, &mut cluster, &[], "marker");
+    for object in archive.objects("") {
+        assert_eq!(
+            object.metadata().unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+    }
+    for (replaces, expected) in [(false, 401), (true, 200)] {
+        let flags = [
+            "-auto-restore",
+            &archive.url,
+            &format!("-auto-restore-replaces={replaces}"),
+        ];
+        let mut copy = ProcessCluster::start(1, &Formation::Join, &flags);
+        expect_rows(&mut copy, "acme", &[1]);
+        assert_eq!(
+            [&old, &new].map(|it| status_with(&mut copy, it)),
+            [expected; 2]
+        );
+        assert_eq!(
+            status_with(&mut cluster, &token(copy.address(0), "acme")),
+            expected
+        );
+    }
+    command(&cluster, &["token", "rotate", "-grace=1s", "-yes"]);
+    // The period is rounded up to the next second.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    assert_eq!(
+        [&old, &new].map(|it| status_with(&mut cluster, it)),
+        [401; 2]
+    );
+    let last = token(cluster.address(0), "acme");
+    assert_eq!(status_with(&mut cluster, &last), 200);
+    command(&cluster, &["token", "rotate", "-yes"]);
+    assert_eq!(status_with(&mut cluster, &last), 401);
+}
+
+/// Lets a clone write to a tenant that sleeps in production. Returns production and the remedy.
+fn run_stray_clone(archive: &Archive, copies_volume: bool) -> (ProcessCluster, String) {
+    let mut cluster = archive.start(1, &[SLEEPY]);
+    let acme = create_archived(archive, &mut cluster, "acme", 1);
+    wait_catalog(archive, &mut cluster, &[], "marker");
+    wait_asleep(&mut cluster, &acme);
+    cluster.stop(0);
+    let mut clone = if copies_volume {
+        archive.clone_of(&cluster, &[])
+    } else {
+        archive.prepare(1, &[])
+    };
+    start(&mut clone);
+    archive.extend(&mut clone, 1);
+    insert(&mut clone, "acme", 9);
+    archive.wait_rows(&mut clone, &["-database", "acme"], &[1, 9]);
+    clone.stop(0);
+    start(&mut cluster);
+    let select = remedy(&mut cluster, "If this cluster has the right data");
+    (cluster, select.replace('\'', ""))
+}
+
+#[test]
+fn selection_takes_the_tenants_back_from_a_restored_clone_without_a_cluster() {
+    let archive = Archive::new();
+    let (mut cluster, select) = run_stray_clone(&archive, false);
+    cluster.stop(0);
+    printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
+    wipe_all(&mut cluster);
+    start(&mut cluster);
+    expect_rows(&mut cluster, "acme", &[1]);
+    fixture::wait_healthy(&mut cluster);
+}
+
+#[test]
+fn selection_takes_the_tenants_back_from_a_copied_volume() {
+    let archive = Archive::new();
+    let (mut cluster, select) = run_stray_clone(&archive, true);
+    printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
+    fixture::wait_healthy(&mut cluster);
+    assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1]);
+}
+
+#[test]
+fn dropped_archive_key_is_reported_while_a_sleeper_needs_it() {
+    let archive = Archive::new();
+    let [old, new] = ["old", "new"].map(|name| {
+        printed(&run(&[
+            "archive",
+            "keygen",
+            archive.path(name).to_str().unwrap(),
+        ]))
+        .unwrap();
+        fs::read_to_string(archive.path(name)).unwrap()
+    });
+    let file = archive.path("old");
+    let flag = format!("-archive-key={}", file.display());
+    let restart = |cluster: &mut ProcessCluster, keys: &[&str]| {
+        cluster.stop(0);
+        fs::write(&file, keys.concat()).unwrap();
+        start(cluster);
+    };
+    let mut cluster = archive.start(1, &[&flag, SLEEPY]);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    let acme = record(cluster.address(0), "acme");
+    wait_asleep(&mut cluster, &acme);
+    restart(&mut cluster, &[&new, &old]);
+    for name in ["default", "_catalog"] {
+        archive
+            .run(&["archive", "snapshot", &flag, "-database", name])
+            .unwrap();
+    }
+    restart(&mut cluster, &[&new]);
+    cluster.wait_problem(0, "archive", &["acme", "earlier keys"]);
+    assert_contains(&fixture::status(&cluster).unwrap_err(), "Recoverable: no");
+    restart(&mut cluster, &[&new, &old]);
+    archive.run(&["archive", "snapshot", &flag]).unwrap();
+    fixture::wait_healthy(&mut cluster);
+    restart(&mut cluster, &[&new]);
+    assert_eq!(
+        archive.restore(&[&flag, "-database", "acme"]).unwrap().0,
+        [1]
+    );
+}
+
+#[test]
+fn archive_on_separate_disks_is_reported_without_named_databases() {
+    let archive = Archive::new();
+    let mut cluster = archive.prepare(2, &["-archive-pages-int=1s"]);
+    // Each node resolves the link when it starts.
+    let start_on = |cluster: &mut ProcessCluster, node, disk: &str| {
+        fs::create_dir_all(archive.path(disk)).unwrap();
+        drop(fs::remove_file(archive.path("archive")));
+        symlink(archive.path(disk), archive.path("archive")).unwrap();
+        cluster.start_node(node);
+    };
+    start_on(&mut cluster, 0, "one");
+    cluster.wait_log(0, "starting");
+    start_on(&mut cluster, 1, "other");
+    cluster.wait_problem(0, "archive_config", &["shared file system"]);
+    assert_contains(&fixture::status(&cluster).unwrap_err(), "Recoverable: no");
+}
+
+#[test]
+fn nodes_must_agree_on_users_and_settings() {
+    let mut cluster = ProcessCluster::prepare(
+        3,
+        &Formation::Join,
+        &["-join-attempts=2", "-join-interval=500ms"],
+    );
+    let files = [0, 1, 2].map(|node| cluster.data_dir(node).with_extension("users"));
+    let write = |node: usize, name: &str, password: &str| {
+        let users = json!([
+            {"username": "*", "perms": ["join", "ready", "status"]},
+            {"username": name, "password": password, "perms": ["all"]},
+        ]);
+        fs::write(&files[node], users.to_string()).unwrap();
+    };
+    for (node, file) in files.iter().enumerate() {
+        write(node, "ann", "secret");
+        set_flag(&mut cluster, node, "-auth", file.to_str());
+    }
+    cluster.start_all(&Formation::Join);
+    for (name, password, setting) in [
+        ("bob", "secret", "-auth (users"),
+        ("ann", "other", "password of ann"),
+    ] {
+        write(2, name, password);
+        cluster.wait_problem(0, "flags", &["node3", setting]);
+        assert_contains(&fixture::status(&cluster).unwrap_err(), "Redundant: no");
+        command(&cluster, &["status", "-stop=node2", "-wait"]);
+    }
+    write(2, "ann", "secret");
+    command(&cluster, &["status", "-wait"]);
+    restart_with(&mut cluster, 2, "-libsql-timeout", Some("1s"));
+    cluster.wait_problem(0, "flags", &["node3", "-libsql-timeout"]);
+
+    cluster.stop(2);
+    set_flag(&mut cluster, 2, "-auth", None);
+    assert_refuses_to_start(&mut cluster, 2, "-auth is missing");
+    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
+    assert_refuses_to_start(&mut cluster, 2, "the cluster requires a login");
+    set_flag(&mut cluster, 2, "-auth", Some("off"));
+    cluster.start_node(2);
+    cluster.wait_problem(0, "flags", &["node3 has no -auth"]);
+}
