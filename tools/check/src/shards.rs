@@ -179,6 +179,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly archive::litestream",
     "nightly archive_faults::",
     "nightly clouds::",
+    "nightly drill::every",
     "nightly drill::load",
     "nightly drill::random",
     "nightly drill::runbook",
@@ -280,8 +281,9 @@ const GROUPS: &[Group] = &[
     Group {
         name: "fixed-drills",
         parts: 1,
-        minutes: 10,
+        minutes: 14,
         tests: &[
+            "nightly drill::every",
             "nightly drill::load",
             "nightly drill::promises",
             "nightly drill::runbook",

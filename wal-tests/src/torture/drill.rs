@@ -9,6 +9,7 @@ mod application;
 mod faults;
 mod ledger;
 mod load;
+mod mistakes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,6 +33,7 @@ use load::Writers;
 pub use application::HostFault;
 pub use faults::LastingFault;
 pub use load::Load;
+pub use mistakes::Mistake;
 
 /// A way to test what the status promises.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -62,6 +64,8 @@ pub struct Drill {
     /// The nodes that the last faults affected. Destroying another node is the harder test.
     weakened: Vec<usize>,
     last_health: Value,
+    /// Whether a clone has written to the archive, and no timeline was selected since.
+    has_clone: bool,
     counts: BTreeMap<String, usize>,
 }
 
@@ -92,6 +96,7 @@ impl Drill {
             recovering_since: Some(Instant::now()),
             weakened: Vec::new(),
             last_health: Value::Null,
+            has_clone: false,
             counts: BTreeMap::new(),
         })
     }
@@ -185,7 +190,12 @@ impl Drill {
         for &fault in faults {
             note(&format!("injecting {fault:?}"));
             self.site.inject(fault);
-            self.count("faults");
+            self.count(if matches!(fault, LastingFault::Operator(..)) {
+                "mistakes"
+            } else {
+                "faults"
+            });
+            self.has_clone |= matches!(fault, LastingFault::Operator(_, Mistake::StrayClone));
             if !matches!(fault, LastingFault::Restarted(_) | LastingFault::Wiped(_)) {
                 known_at = Some(Instant::now() + STALENESS_MAX);
             }
@@ -296,8 +306,15 @@ impl Drill {
             );
             let problems = self.last_health["problems"].as_array().cloned();
             for problem in problems.unwrap_or_default() {
-                let remedy = problem["remedy"].to_string().to_lowercase();
+                let remedy = problem["remedy"].as_str().unwrap_or_default();
+                if self.has_clone && problem["databases"][0].is_null() {
+                    self.has_clone = !mistakes::select_as_printed(remedy);
+                }
+                let remedy = remedy.to_lowercase();
                 let cluster = self.site.cluster();
+                if remedy.contains("remove other files") {
+                    mistakes::remove_quarantined(cluster);
+                }
                 if remedy.contains("delete") {
                     self.ledger
                         .delete_if_excused(cluster.address(0), &problem.to_string());
@@ -322,13 +339,20 @@ impl Drill {
         let cluster = self.site.cluster();
         let asked = self.random.pick(&self.site.serving());
         let asked_at = Instant::now();
-        let health = Client::new(STALENESS_MAX).json(cluster.address(asked), "/status?key=health");
+        // An idle leader rarely looks at the archive, unless it is asked as `wallaby status` does.
+        let path = if self.has_clone {
+            "/status?probe&key=health"
+        } else {
+            "/status?key=health"
+        };
+        let health = Client::new(STALENESS_MAX).json(cluster.address(asked), path);
         self.last_health = health.unwrap_or_else(Value::from);
         let health = &self.last_health;
         let is_promised = |node: &usize| match promise {
             Promise::StopNode => health["stop"][name(*node)]["safe"] == true,
             // An earlier restore may lack the databases that the drill works with.
             Promise::Restore if asked_at < self.populated_at + LOSS_MAX => false,
+            _ if has_faults => health["verdict"] == "yes",
             _ => health["status"] == "ok",
         };
         let promised = (0..cluster.size()).filter(is_promised);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use wal_tests::seed::{Random, seed};
 use wal_tests::stalling_disk::Calls;
-use wal_tests::torture::{Drill, HostFault, LastingFault, Load, Promise};
+use wal_tests::torture::{Drill, HostFault, LastingFault, Load, Mistake, Promise};
 
 use crate::torture::setting;
 
@@ -63,6 +63,19 @@ fn random_faults_break_no_promise() {
     run(Drill::start(seed, nodes, DATABASES, true), |drill| {
         for _ in 0..setting("WAL_PROMISES", 10).div_ceil(5) {
             drill.run_random_rounds();
+        }
+    });
+}
+
+#[test]
+fn every_mistake_is_harmless_or_reported() {
+    let mut random = Random::new(seed());
+    run(Drill::start(random.bits(), 3, 4, false), |drill| {
+        for mistake in Mistake::ALL {
+            drill.set_load(random.pick(&[Load::Idle, Load::Light]));
+            let fault = LastingFault::Operator(random.below(3), mistake);
+            drill.run_round(&[fault], seconds(0)..seconds(2), Promise::Write);
+            drill.test_when_promised(Promise::Restore);
         }
     });
 }

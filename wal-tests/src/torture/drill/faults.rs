@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::application::{Application, HostFault};
+use super::mistakes::{Made, Mistake};
 use crate::certificates::{CertificateAuthority, Files};
 use crate::cluster::{Formation, ProcessCluster};
 use crate::links::Rule;
@@ -49,6 +50,8 @@ pub enum LastingFault {
     StoreFails(&'static str),
     /// A host of the mounted application has a fault.
     Host(HostFault),
+    /// The operator restarts the node, and makes a mistake.
+    Operator(usize, Mistake),
 }
 
 impl LastingFault {
@@ -57,6 +60,9 @@ impl LastingFault {
         use Calls::{All, Metadata, Reads, Syncs, Writes};
         let first = random.below(nodes);
         let second = (first + 1 + random.below(nodes - 1)) % nodes;
+        if random.chance(35) {
+            return vec![Self::Operator(first, random.pick(&Mistake::ALL))];
+        }
         let mut faults = Vec::new();
         for (node, other) in [(first, second), (second, first)] {
             let dir = random.pick(&["", "databases"]);
@@ -105,6 +111,7 @@ impl LastingFault {
             | Self::Paused(node)
             | Self::Isolated(node)
             | Self::Cut(node, _)
+            | Self::Operator(node, _)
             | Self::CertificateExpires(node)
             | Self::DiskFills(node, _)
             | Self::DiskHung(node, _) => Some(node),
@@ -126,6 +133,7 @@ pub(super) struct Site {
     store: scratch::Dir,
     stalls: bool,
     active: Vec<LastingFault>,
+    mistake: Option<Made>,
     /// The nodes that the drill has ended.
     down: Vec<usize>,
 }
@@ -170,6 +178,7 @@ impl Site {
             store,
             stalls,
             active: Vec::new(),
+            mistake: None,
             down: Vec::new(),
         })
     }
@@ -199,6 +208,9 @@ impl Site {
                 .as_mut()
                 .expect("no application")
                 .inject(fault),
+            LastingFault::Operator(node, mistake) => {
+                self.mistake = Some(mistake.make(&mut self.cluster, node));
+            }
             LastingFault::Killed(node) => self.kill(node),
             LastingFault::Stopped(node) => {
                 self.cluster.stop(node);
@@ -263,6 +275,12 @@ impl Site {
         }
         if self.stalls {
             (0..self.cluster.size()).for_each(|node| self.cluster.disk(node).set(None));
+        }
+        if let Some(made) = self.mistake.take()
+            && *self.cluster.arguments(made.node) != made.arguments
+        {
+            self.kill(made.node);
+            *self.cluster.arguments(made.node) = made.arguments;
         }
         for node in std::mem::take(&mut self.down) {
             self.cluster.start_node(node);

@@ -1,0 +1,129 @@
+//! The mistakes of an operator that the drill injects.
+
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::cluster::{Formation, ProcessCluster};
+use crate::databases::{api, at, client};
+use crate::{process, scratch};
+
+/// A mistake that is made while one node is down.
+#[derive(Clone, Copy, Debug)]
+pub enum Mistake {
+    /// The node gets a flag with which its queries fail.
+    DifferingFlag,
+    /// The node runs without `-archive`.
+    MissingFlag,
+    /// The node archives to another directory.
+    ChangedArchive,
+    /// The node runs on an empty directory, and later on its volume again.
+    MissingVolume,
+    /// The node's files that match this pattern are deleted.
+    DeletedFiles(&'static str),
+    /// A restored copy keeps the cluster's `-archive`, and drops all tables.
+    StrayClone,
+}
+
+/// What a mistake leaves until it is corrected.
+pub(super) struct Made {
+    pub(super) node: usize,
+    /// The right arguments of the node.
+    pub(super) arguments: Vec<String>,
+    _dir: scratch::Dir,
+}
+
+impl Mistake {
+    /// Every mistake.
+    pub const ALL: [Self; 8] = [
+        Self::DifferingFlag,
+        Self::MissingFlag,
+        Self::ChangedArchive,
+        Self::MissingVolume,
+        Self::DeletedFiles("*.log"),
+        Self::DeletedFiles("*.seg"),
+        Self::DeletedFiles("*-wal"),
+        Self::StrayClone,
+    ];
+
+    pub(super) fn make(self, cluster: &mut ProcessCluster, node: usize) -> Made {
+        cluster.kill(node);
+        let dir = scratch::in_memory();
+        let path = dir.path().display().to_string();
+        let right = cluster.arguments(node).clone();
+        let names_archive = |argument: &String| argument.contains("=file://");
+        let mut wrong = right.clone();
+        match self {
+            Self::DifferingFlag => wrong.insert(0, "-http-max-response=1KiB".to_owned()),
+            Self::MissingFlag => wrong.retain(|it| !names_archive(it)),
+            Self::ChangedArchive => {
+                wrong.retain(|it| !names_archive(it));
+                wrong.insert(0, format!("-archive=file://{path}"));
+            }
+            Self::MissingVolume => *wrong.last_mut().expect("no data directory") = path,
+            Self::DeletedFiles(pattern) => {
+                let mut find = Command::new("find");
+                find.arg(cluster.data_dir(node))
+                    .args(["-name", pattern, "-delete"]);
+                assert!(find.status().is_ok_and(|status| status.success()));
+            }
+            Self::StrayClone => {
+                let flags = right.iter().filter(|it| names_archive(it));
+                run_clone(&Vec::from_iter(flags.map(String::as_str)));
+            }
+        }
+        *cluster.arguments(node) = wrong;
+        cluster.start_node(node);
+        Made {
+            node,
+            arguments: right,
+            _dir: dir,
+        }
+    }
+}
+
+fn run_clone(flags: &[&str]) {
+    let mut clone = ProcessCluster::start(1, &Formation::Join, flags);
+    let listed = clone.wait("the catalog of the clone", |clone| {
+        let response = api(clone.address(0), "GET", "", &Value::Null);
+        (response.status == 200)
+            .then(|| response.expect_json())
+            .ok_or(String::new())
+    });
+    for database in listed["databases"].as_array().into_iter().flatten() {
+        let address = at(
+            clone.address(0),
+            database["Name"].as_str().unwrap_or_default(),
+        );
+        let sql = "SELECT 'DROP TABLE ' || name FROM sqlite_schema WHERE type = 'table'";
+        if let Ok(drops) = client().query(&address, "weak", sql) {
+            drop(client().execute(&address, &json!(drops.concat())));
+        }
+    }
+    clone.stop(0);
+}
+
+/// Runs the command with which a remedy selects a timeline, and returns whether it has one.
+pub(super) fn select_as_printed(remedy: &str) -> bool {
+    let mut quoted = remedy.split('`');
+    let Some(command) = quoted.find(|it| it.starts_with("wallaby archive select")) else {
+        return false;
+    };
+    let arguments = command.split(' ').skip(1).map(|it| it.trim_matches('\''));
+    let output = process::run(&Vec::from_iter(arguments));
+    assert!(
+        output.status.success(),
+        "FAILED REMEDY {command}: {output:?}"
+    );
+    true
+}
+
+/// Removes the copies that rebuilt nodes have set aside, for which the volumes are too small.
+pub(super) fn remove_quarantined(cluster: &ProcessCluster) {
+    let dirs = (0..cluster.size()).flat_map(|node| cluster.data_dir(node).read_dir());
+    for entry in dirs.flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("corrupt-") {
+            drop(std::fs::remove_dir_all(entry.path()));
+        }
+    }
+}
