@@ -17,6 +17,7 @@ use openraft::{EntryPayload, RaftLogReader as _};
 
 use crate::applied_state::AppliedLogState;
 use crate::identity::{Identity, random_u64};
+use crate::member_list::MemberList;
 use crate::received_snapshot::install_in_place;
 use crate::redo_start::RedoStart;
 use crate::replay::Replay;
@@ -96,7 +97,7 @@ pub fn recover(
     let is_first = reopened.is_none();
     let files = reopened.map_or_else(|| log_files(options), Ok)?;
     let identity = LogIdentity { cluster, node };
-    check_log_exists(dir, &*files)?;
+    check_log_exists(dir, &*files, node)?;
     let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
     // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
     if is_first {
@@ -108,12 +109,18 @@ pub fn recover(
     let prefix = prefix
         .map(|prefix| prefix.covered_by(recorded))
         .transpose()?;
-    if let Some(record) = &record
-        && options.recovery.is_none()
-        && !options.is_salvaged
-    {
-        let known = [log.last(), log.committed()].into_iter().flatten();
-        check_log_end(dir, record, known.map(|at| at.index).max().unwrap_or(0))?;
+    let known = [log.last(), log.committed()].into_iter().flatten();
+    let end = known.map(|at| at.index).max().unwrap_or(0);
+    match &record {
+        // A replica that has woken keeps the mark of its clean close, so the WAL may reach further.
+        Some(record) if options.is_salvaged && end < record.applied.index => {
+            return Err(lost_log(
+                dir,
+                "it ends before the checkpoint record".to_owned(),
+            ));
+        }
+        Some(record) if options.recovery.is_none() => check_log_end(dir, record, end)?,
+        _ => {}
     }
     let verifies_pages = prefix.is_some() || crate::scrub_files::finding(dir).is_some();
     let mut recovered = recover_database(options, log, files, record, verifies_pages)?;
@@ -132,22 +139,29 @@ pub fn recover(
     Ok(recovered)
 }
 
-/// Fails if a database has no log. With an empty one, the replica would forget its vote and the
+/// Fails if a member has no log. With an empty one, the replica would forget its vote and the
 /// commits since its checkpoint. Only a cleanly closed replica that votes alone needs neither.
-fn check_log_exists(dir: &Path, files: &dyn Files) -> Result<(), Error> {
+fn check_log_exists(dir: &Path, files: &dyn Files, node: u64) -> Result<(), Error> {
     let names = files.list().map_err(Error::io("list the Raft log"))?;
     if names.iter().any(|name| SegmentName::parse(name).is_some()) {
         return Ok(());
     }
-    match CheckpointRecord::load(dir)? {
-        Some(record) if !(record.is_closed && has_one_voter(&record, dir)?) => {
-            Err(Error::Corrupt {
-                what: "its files are missing".to_owned(),
-                file: dir.join("log"),
-                advice: REBUILD,
-            })
-        }
-        _ => Ok(()),
+    let is_needed = match CheckpointRecord::load(dir)? {
+        Some(record) => !(record.is_closed && has_one_voter(&record, dir)?),
+        None => MemberList::load(dir).addrs.contains_key(&node),
+    };
+    if is_needed {
+        Err(lost_log(dir, "its files are missing".to_owned()))
+    } else {
+        Ok(())
+    }
+}
+
+fn lost_log(dir: &Path, what: String) -> Error {
+    Error::Corrupt {
+        what,
+        file: dir.join("log"),
+        advice: REBUILD,
     }
 }
 
@@ -188,9 +202,13 @@ pub fn recover_without_log(
     identity.is_bootstrapper = false;
     identity.save(dir)?;
     salvage.save()?;
-    let owner = LogIdentity { cluster, node };
-    Log::open(log_files(options)?, owner, options.log_options())?.close();
-    recover(options, cluster, node, None)
+    let files = log_files(options)?;
+    let log = Log::open(
+        Arc::clone(&files),
+        LogIdentity { cluster, node },
+        options.log_options(),
+    )?;
+    recover_database(options, log, files, CheckpointRecord::load(dir)?, true)
 }
 
 /// Fails if a log that reaches `index` has lost its end, and with it perhaps a vote. A clean close
@@ -203,11 +221,10 @@ pub(crate) fn check_log_end(
     if !record.is_closed || index >= record.applied.index || has_one_voter(record, dir)? {
         return Ok(());
     }
-    Err(Error::Corrupt {
-        what: format!("the log ends at index {index}, before the checkpoint record"),
-        file: dir.join("log"),
-        advice: REBUILD,
-    })
+    Err(lost_log(
+        dir,
+        format!("the log ends at index {index}, before the checkpoint record"),
+    ))
 }
 
 fn recover_database(

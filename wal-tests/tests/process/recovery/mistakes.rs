@@ -125,8 +125,11 @@ fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
 #[test]
 fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
     let archive = Archive::new();
-    let mut cluster = archive.start(1, &[]);
+    let mut cluster = archive.start(1, &[SLEEPY]);
     archive.extend(&mut cluster, 1);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    wait_asleep(&mut cluster, &acme);
+    insert(&mut cluster, "acme", 2);
     fixture::insert(&mut cluster, 2);
     lose_logs(&mut cluster, 0);
     assert_refuses_to_start(&mut cluster, 0, "raft/peers.json");
@@ -136,6 +139,14 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
     cluster.kill(0);
     start(&mut cluster);
     assert_eq!(fixture::rows(&mut cluster), [1, 2, 3]);
+    command(&cluster, &["database", "recover", "-all", "-yes"]);
+    expect_rows(&mut cluster, "acme", &[1, 2]);
+
+    lose_logs(&mut cluster, 0);
+    for file in ["checkpoint", "db.sqlite"] {
+        fs::remove_file(cluster.data_dir(0).join(file)).unwrap();
+    }
+    assert_refuses_to_start(&mut cluster, 0, "its files are missing");
 }
 
 #[test]
