@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use openraft::EntryPayload;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -23,18 +24,68 @@ use runtime::config::DatabaseConfig;
 use runtime::timers::Timer;
 use store::rebuild;
 use transport::Endpoint;
+use wal::DeltaHeader;
 
 /// Asks a node for its [`Remains`]. It has none while it knows a leader, or still reads its files.
 #[derive(Deserialize, Serialize)]
 pub struct RemainsRequest;
-runtime::request!(Remains, Control, RemainsRequest => Option<Remains>);
+runtime::request!(Remains, Data, RemainsRequest => Option<Remains>);
 
-/// What is left on one node. The best copy is the greatest.
+/// How far a log or a verified database file reaches.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct Reach {
+    /// For a file, this is a lower bound.
+    index: u64,
+    hash: Option<u128>,
+    earlier_hashes: Vec<u128>,
+}
+
+impl Reach {
+    /// A log that ends at `index`, with this database hash if that is known.
+    #[must_use]
+    pub const fn of_log(index: u64, hash: Option<u128>) -> Self {
+        Self {
+            index,
+            hash,
+            earlier_hashes: Vec::new(),
+        }
+    }
+
+    /// A database file with its WAL.
+    #[must_use]
+    pub fn of_file(file: &Salvage) -> Option<Self> {
+        let (last, hash) = file.last_commit()?;
+        Some(Self {
+            index: last.index,
+            hash: Some(hash.0),
+            earlier_hashes: file.earlier_hashes().map(|hash| hash.0).collect(),
+        })
+    }
+
+    /// Whether this copy has all the data of `other`.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        (self.hash.is_some() && self.hash == other.hash) || self.exceeds(other)
+    }
+
+    /// Whether this copy has commits that `other` lacks. Having passed through its state proves
+    /// that, whatever the indexes say.
+    #[must_use]
+    pub fn exceeds(&self, other: &Self) -> bool {
+        let has_passed = |newer: &Self, older: &Self| {
+            older
+                .hash
+                .is_some_and(|hash| newer.earlier_hashes.contains(&hash))
+        };
+        (has_passed(self, other), self.index) > (has_passed(other, self), other.index)
+    }
+}
+
+/// What is left on one node.
 #[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Remains {
-    /// How far the log or the verified database file reaches, if the node has either.
-    index: Option<u64>,
     has_log: bool,
+    reach: Option<Reach>,
     name: String,
     raft_addr: String,
 }
@@ -70,18 +121,16 @@ impl Survey {
         found
             .all
             .iter()
-            .find(|node| !node.has_log && node.index.is_some())?;
-        let copies = found
-            .all
-            .iter()
-            .rev()
-            .map(|node| match (&node.name, node.index) {
+            .find(|node| !node.has_log && node.reach.is_some())?;
+        let copies = found.all.iter().rev().map(|node| {
+            match (&node.name, node.reach.as_ref().map(|reach| reach.index)) {
                 (name, Some(index)) if node.has_log => {
                     format!("{name} has a log up to index {index}")
                 }
                 (name, Some(index)) => format!("{name} has a database file up to index {index}"),
                 (name, None) => format!("{name} has no intact copy"),
-            });
+            }
+        });
         let silent = found
             .silent
             .iter()
@@ -92,14 +141,28 @@ impl Survey {
         } else {
             "Start the missing nodes, and wait until every copy is known. If they are lost, stop"
         };
-        let best = found.all.last()?;
+        // The nodes with a log come first, and so win among equals.
+        let intact = found
+            .all
+            .iter()
+            .rev()
+            .filter_map(|node| Some((node, node.reach.as_ref()?)));
+        let (best, _) =
+            intact.reduce(|best, next| if next.1.exceeds(best.1) { next } else { best })?;
+        let stale = found
+            .all
+            .iter()
+            .filter(|node| node.has_log && *node != best);
+        let exceptions = String::from_iter(stale.map(|Remains { name, .. }| {
+            format!(" On {name}, instead move everything but databases/ out of that directory.")
+        }));
         let file = rebuild::peers_file(&best.name, &best.raft_addr);
         Some(Problem::critical(
             format!("The quorum is lost, because too many voters have lost their logs: {copies}."),
             format!(
                 "{first} all nodes, write `{file}` to raft/peers.json in each data directory, and \
-                 start them. Commits that this copy lacks are lost, unless the archive has them. \
-                 See: wallaby help recovery"
+                 start them.{exceptions} Commits that this copy lacks are lost, unless the \
+                 archive has them. See: wallaby help recovery"
             ),
         ))
     }
@@ -114,7 +177,7 @@ pub(crate) async fn survey(
     options: Arc<DatabaseConfig>,
 ) {
     let me = consensus.member();
-    let mut file_index = None;
+    let mut of_file = None;
     let mut leaderless = 0_u64;
     loop {
         Timer::Health.wait().await;
@@ -128,14 +191,14 @@ pub(crate) async fn survey(
             *progress.remains.0.lock() = Found::default();
             continue;
         }
-        let log_index = log.last().map(|last| last.index);
-        if log_index.is_none() && file_index.is_none() {
-            let dir = options.data_dir.clone();
-            file_index = Some(blocking(move || read_file(&dir)).await);
+        let (log, dir) = (log.clone(), options.data_dir.clone());
+        let of_log = blocking(move || read_log(&log)).await;
+        if of_log.is_none() && of_file.is_none() {
+            of_file = Some(blocking(move || read_file(&dir)).await);
         }
         let own = Remains {
-            index: log_index.or(file_index.flatten()),
-            has_log: log_index.is_some(),
+            has_log: of_log.is_some(),
+            reach: of_log.or(of_file.clone().flatten()),
             name: me.name.clone(),
             raft_addr: me.raft_addr.clone(),
         };
@@ -164,12 +227,30 @@ pub(crate) async fn survey(
     }
 }
 
-fn read_file(dir: &Path) -> Option<u64> {
+/// The last commit of a log, or else its last entry.
+fn read_log(log: &Log) -> Option<Reach> {
+    let last = log.last()?.index;
+    let commit = (0..=last)
+        .rev()
+        .take(SEARCHED_ENTRIES_MAX)
+        .find_map(|index| {
+            let entry = log.read_blocking(index, index, 1).ok()?.pop()?;
+            let EntryPayload::Normal(payload) = entry.payload else {
+                return None;
+            };
+            let header = DeltaHeader::peek(&payload.0).filter(|header| header.chunk.is_last())?;
+            Some(Reach::of_log(index, Some(header.hash_after.0)))
+        });
+    commit.or(Some(Reach::of_log(last, None)))
+}
+
+fn read_file(dir: &Path) -> Option<Reach> {
     let read = Salvage::read(&rebuild::quarantine(dir)?);
     let read = read.inspect_err(|error| tracing::warn!(%error, "the old database is unusable"));
-    Some(read.ok()??.applied().index)
+    Reach::of_file(&read.ok()??)
 }
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// An ordinary rebuild finds its leader sooner, and so does not read the old database again.
 const LEADERLESS_ROUNDS_MIN: u64 = 3;
+const SEARCHED_ENTRIES_MAX: usize = 16;

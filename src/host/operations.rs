@@ -148,9 +148,9 @@ impl Commit {
         self.group
     }
 
-    /// Whether a database that has applied this commit has the data of `other`, a committed one.
-    pub(crate) fn includes(self, other: Self) -> bool {
-        self.group == other.group && (self.index > other.index || self.hash == other.hash)
+    /// How far a log reaches that ends with this commit.
+    pub(crate) const fn reach(self) -> replica::Reach {
+        replica::Reach::of_log(self.index, Some(self.hash))
     }
 
     /// The index in that log.

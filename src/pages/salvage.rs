@@ -3,6 +3,7 @@
 //! Recovery normally discards the WAL, because the log has the same commits. Without the log, the
 //! WAL is their only copy. It never has a page of an undecided transaction, so all of it is kept.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
@@ -30,6 +31,8 @@ struct Tail {
     overlay: Overlay,
     hashes: PageHashes,
     commits: u64,
+    /// The database hashes before the last commits.
+    earlier: VecDeque<DatabaseHash>,
 }
 
 impl Salvage {
@@ -80,6 +83,13 @@ impl Salvage {
         }
     }
 
+    /// States that the database has left behind, which a lower bound alone could not show.
+    pub fn earlier_hashes(&self) -> impl Iterator<Item = DatabaseHash> {
+        self.tail
+            .iter()
+            .flat_map(|tail| tail.earlier.iter().copied())
+    }
+
     /// Extends the checkpoint record over the whole WAL, so that recovery keeps its commits.
     ///
     /// # Errors
@@ -121,6 +131,7 @@ impl Tail {
         let mut frame = vec![0; FRAME_HEADER_BYTES + record.page_size.len()];
         let mut commits = (hashes.sum() == record.hash).then_some(0);
         let mut has_passed_record = false;
+        let mut earlier = VecDeque::new();
         let mut changed = Vec::new();
         while fill(&mut reader, &mut frame)?
             && walker.push(&frame).is_ok()
@@ -128,6 +139,8 @@ impl Tail {
         {
             changed.push((page, PageHash::of(page, &frame[FRAME_HEADER_BYTES..])));
             let Some(page_count) = commit else { continue };
+            earlier.truncate(EARLIER_MAX);
+            earlier.push_front(hashes.sum());
             hashes.resize(page_count);
             for (page, hash) in changed
                 .drain(..)
@@ -158,6 +171,7 @@ impl Tail {
             overlay,
             hashes,
             commits,
+            earlier,
         }))
     }
 }
@@ -169,3 +183,6 @@ fn fill(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
         read => read.map(|()| true),
     }
 }
+
+/// By default, a checkpoint follows this many log entries.
+const EARLIER_MAX: usize = 8192;

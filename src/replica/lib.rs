@@ -50,6 +50,7 @@ mod slot;
 mod transactions;
 
 pub use consensus::host_heartbeats;
+pub use consensus::remains::Reach;
 pub use database::Database;
 pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};

@@ -160,6 +160,8 @@ fn peer_message(name: &str) -> Vec<u8> {
         "append request"
         | "forwardstream request"
         | "samples request"
+        | "remains request"
+        | "hasusers request"
         | "synctime request"
         | "appliedindex request"
         | "currentvote request" => Vec::new(),
@@ -203,6 +205,10 @@ fn peer_message(name: &str) -> Vec<u8> {
         "events request" => [vec![1, 1, 9, 3, 1, 7], string("DROP")].concat(),
         "events response" => [vec![0, 1, 9, 0, 0], string("leader")].concat(),
         "samples response" => [vec![0, 1], string("{}")].concat(),
+        "remains response" => {
+            [vec![0, 1, 0, 1, 9, 1, 7, 1, 6], string("n"), string("h:2")].concat()
+        }
+        "hasusers response" => vec![0, 1],
         "synctime response" => vec![0, 1, 9, 2, 0],
         "logpage request" => vec![4, 9],
         "logpage response" => [vec![0, 4, 5, 1, 5], string("delta")].concat(),

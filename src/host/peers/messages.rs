@@ -283,9 +283,9 @@ pub(crate) struct Survivor {
     /// The term, leader and index of the last entry in the replica's log.
     pub(crate) last: (u64, u64, u64),
     pub(crate) has_quorum: bool,
-    /// Whether only the database file is left. Its positions are then lower bounds.
-    #[serde(default)]
-    pub(crate) is_file: bool,
+    /// Set if only the database file is left. Its positions are then lower bounds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) file: Option<replica::Reach>,
     /// `None` if the replica has no commit, or its log was purged while it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,

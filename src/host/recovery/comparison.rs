@@ -14,6 +14,7 @@ use crate::error::{DatabaseError, Result};
 use crate::operations::{ArchivedCopy, Commit, Operations};
 use crate::peers::messages::{Examine, History, RecoverFrom, Survivor};
 use crate::record::{DatabaseId, GroupKey, Source};
+use replica::Reach;
 
 /// The copy that a recovery starts from.
 pub(crate) struct Choice {
@@ -85,7 +86,7 @@ pub(crate) async fn choose(
     };
     let loss = if from.is_some() && from != newest {
         "Writes that only the other copies or the missing nodes have are lost"
-    } else if found.iter().any(|(_, survivor)| survivor.is_file) {
+    } else if found.iter().any(|(_, survivor)| survivor.file.is_some()) {
         "Later writes that only the lost logs or the missing nodes had are lost"
     } else {
         "Later writes that only the missing nodes had are lost"
@@ -124,10 +125,11 @@ async fn newest(
     let Some((node, best)) = found.first() else {
         return Ok(archived.map(|_| RecoverFrom::Archive));
     };
-    let logs = found.iter().filter(|(_, survivor)| !survivor.is_file);
+    let logs = found.iter().filter(|(_, survivor)| survivor.file.is_none());
     let mut histories = logs.filter_map(|(_, survivor)| survivor.history);
     if best
         .history
+        .filter(|_| best.file.is_none())
         .is_some_and(|best| histories.any(|other| contradicts(other, best)))
     {
         return Ok(None);
@@ -139,7 +141,9 @@ async fn newest(
     let Some(history) = best.history else {
         return Ok(best.has_quorum.then_some(RecoverFrom::Survivor));
     };
-    if history.end == archived.end || (best.is_file && history.end.includes(archived.end)) {
+    let has_archived =
+        |file: &Reach| archived.end.group() == key.id && file.includes(&archived.end.reach());
+    if history.end == archived.end || best.file.as_ref().is_some_and(has_archived) {
         return Ok(Some(RecoverFrom::Survivor));
     }
     // An entry that was never applied, and that a later leader lacks, was never acknowledged.
@@ -177,7 +181,7 @@ fn describe(found: &[(String, Survivor)], archived: &Result<Option<ArchivedCopy>
         format!("ends with {commit}{}", time.unwrap_or_default())
     };
     let replicas = found.iter().map(|(node, survivor)| match survivor.history {
-        _ if survivor.is_file => format!(
+        _ if survivor.file.is_some() => format!(
             "node {node} has no log, and a database file up to index {}",
             survivor.last.2
         ),

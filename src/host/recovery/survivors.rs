@@ -16,7 +16,7 @@ use crate::peers::messages::{COPY_TIMEOUT, Examine, HasReplica, History, Survivo
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use pages::Salvage;
-use replica::Database;
+use replica::{Database, Reach};
 use runtime::blocking::blocking;
 use runtime::requests::RequestError;
 use wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
@@ -89,15 +89,16 @@ impl Survivors {
             reads_file: true,
         };
         let files = try_join_all(names.iter().map(|name| self.examine_on(name, request))).await?;
-        let reach = |copy: &Survivor| {
-            copy.history
-                .map_or(copy.last.2, |history| history.end.index())
+        let reach = |copy: &Survivor| match (&copy.file, copy.history) {
+            (Some(file), _) => file.clone(),
+            (None, Some(history)) => history.end.reach(),
+            (None, None) => Reach::of_log(copy.last.2, None),
         };
         for (name, file) in names.into_iter().zip(files) {
             let Some(file) = file else { continue };
             let is_best = found
                 .first()
-                .is_none_or(|(_, best)| reach(&file) > reach(best));
+                .is_none_or(|(_, best)| reach(&file).exceeds(&reach(best)));
             found.insert(if is_best { 0 } else { found.len() }, (name.clone(), file));
         }
         Ok(())
@@ -183,7 +184,7 @@ impl Survivors {
         Ok(Some(Survivor {
             last: (last.term, last.node, last.index),
             has_quorum,
-            is_file: false,
+            file: None,
             history,
         }))
     }
@@ -193,18 +194,19 @@ impl Survivors {
         let dir = self.directory.replica(key.id);
         let read = blocking(move || {
             let _lock = lock;
-            Salvage::read(&dir).map(|file| file?.last_commit())
+            let describe = |file: Salvage| Some((file.last_commit()?, Reach::of_file(&file)));
+            Salvage::read(&dir).map(|file| file.and_then(describe))
         });
         let last = match read.await {
             Err(pages::Error::Corrupt { .. }) => None,
             read => read.map_err(DatabaseError::unavailable)?,
         };
-        Ok(last.map(|(at, hash)| {
+        Ok(last.map(|((at, hash), file)| {
             let end = Commit::new(ClusterId(key.id.0), at, hash);
             Survivor {
                 last: (at.term, at.node, at.index),
                 has_quorum: false,
-                is_file: true,
+                file,
                 history: Some(History {
                     applied: end,
                     end,

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, record, token, wait_asleep};
+use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep};
 use wal_tests::process::run;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
@@ -97,12 +97,18 @@ fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     create(cluster.address(0), "acme");
     insert(&mut cluster, "acme", 1);
+    // This commit has several entries, which the files cannot count.
+    execute(
+        cluster.address(0),
+        "acme",
+        "CREATE TABLE large AS SELECT randomblob(2000000)",
+    );
     command(&cluster, &["status", "-wait"]);
     let group = record(cluster.address(0), "acme")["group_id"].take();
     cluster.stop(2);
     insert(&mut cluster, "acme", 2);
     for node in 0..2 {
-        cluster.stop(node);
+        cluster.kill(node);
         let mut segments = find(&cluster, node, "*.seg");
         segments.retain(|it| it.to_string_lossy().contains(group.as_str().unwrap()));
         fixture::flip_bit(segments.iter().max().unwrap(), 20);
