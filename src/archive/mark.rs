@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use object_store::path::Path;
 
+use crate::cluster_name::ClusterName;
 use crate::error::Error;
 use crate::store::Store;
 use crate::timestamp;
@@ -24,6 +25,10 @@ pub enum Mark {
     Lost(u64),
     /// The leader of this database, or of every named one, must compare it with its archive.
     Review(u64, Option<String>),
+    /// The archive has a new cluster name, under which no cluster has run yet. It may be a copy.
+    Renamed,
+    /// An operator has selected a timeline, whose cluster must now select its named databases.
+    Selected(u64),
     /// [`Store::verification_times`] has changed.
     Verified,
 }
@@ -50,6 +55,15 @@ impl Mark {
         store.replace_at(&store.shared_path(&self.file()), Vec::new())
     }
 
+    /// Whether the mark is stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the request fails.
+    pub fn exists(&self, store: &Store) -> Result<bool, Error> {
+        Ok(store.head_at(&store.shared_path(&self.file()))?.is_some())
+    }
+
     /// Deletes the mark, and returns whether it existed.
     ///
     /// # Errors
@@ -57,7 +71,7 @@ impl Mark {
     /// Returns [`Error::Store`] if a request fails.
     pub fn remove(&self, store: &Store) -> Result<bool, Error> {
         let path = store.shared_path(&self.file());
-        if store.head_at(&path)?.is_none() {
+        if !self.exists(store)? {
             return Ok(false);
         }
         store.remove_at(vec![path]).map(|()| true)
@@ -71,6 +85,8 @@ impl Mark {
             Self::Lost(number) => format!("lost.{number}.mark"),
             Self::Review(number, None) => format!("review.{number}.mark"),
             Self::Review(number, Some(id)) => format!("review.{number}.{id}.mark"),
+            Self::Renamed => "renamed.mark".to_owned(),
+            Self::Selected(number) => format!("selected.{number}.mark"),
             Self::Verified => "verified.mark".to_owned(),
         }
     }
@@ -84,6 +100,8 @@ impl Mark {
             ["lost", number] => Self::Lost(number.parse().ok()?),
             ["review", number] => Self::Review(number.parse().ok()?, None),
             ["review", number, id] => Self::Review(number.parse().ok()?, Some(id.to_owned())),
+            ["renamed"] => Self::Renamed,
+            ["selected", number] => Self::Selected(number.parse().ok()?),
             ["verified"] => Self::Verified,
             _ => return None,
         })
@@ -100,6 +118,21 @@ impl Store {
     pub fn record_verification(&self) -> Result<bool, Error> {
         self.replace_at(&self.verification_path(), Vec::new())?;
         Mark::damaged(self).remove(self)
+    }
+
+    /// Marks the archive if `name` is new to it, and it has a signing key to protect.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if a request fails.
+    pub fn mark_if_renamed(&self, name: &ClusterName) -> Result<(), Error> {
+        let old = crate::error::catch_defect(ClusterName::of(self))?
+            .ok()
+            .flatten();
+        if old.as_ref() != Some(name) && !self.database_ids()?.is_empty() {
+            Mark::Renamed.create(self)?;
+        }
+        Ok(())
     }
 
     /// When each database of the archive last passed a full verification, by the store's clock.

@@ -56,7 +56,7 @@ pub(crate) struct StoreFlags {
     #[arg(long, value_name = "NAME")]
     auto_restore_name: Option<ClusterName>,
     /// This cluster replaces the one that -auto-restore copies, so the tokens of that one stay
-    /// valid. Implied if -auto-restore and -archive are the same.
+    /// valid. Implied if it continues the same -archive under the same -cluster-name.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = client::switch, value_name = "BOOL")]
     auto_restore_replaces: bool,

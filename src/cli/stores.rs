@@ -22,6 +22,7 @@ pub(crate) struct Stores {
     backup: Option<(BackupStore, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
     restore_name: Option<ClusterName>,
+    replaces_original: bool,
     /// Named databases are restored later than the default one, possibly after a restart.
     source: Option<SourceArchive>,
 }
@@ -50,7 +51,6 @@ impl Stores {
                     address: address.clone(),
                     key: config.restore_key.clone(),
                     cluster_name: config.restore_name.clone(),
-                    is_replaced: config.replaces_original,
                 })
             }
             _ => None,
@@ -64,6 +64,7 @@ impl Stores {
             backup: backup.transpose()?,
             restore: restore.flatten(),
             restore_name: config.restore_name,
+            replaces_original: config.replaces_original,
             source: other,
         })
     }
@@ -87,6 +88,7 @@ impl Stores {
         let operations = Arc::new(DatabaseOperations::new(
             own,
             source,
+            self.replaces_original,
             maintenance,
             host.memory,
         ));

@@ -33,7 +33,7 @@ pub struct ArchiveFlags {
         value_name = "NAME"
     )]
     pub database: Option<String>,
-    /// How long `snapshot` waits for the next upload.
+    /// How long `snapshot` waits for the next upload, and `select` for the cluster.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
     /// Action to perform.
@@ -78,7 +78,9 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
                 .cluster_name
                 .as_ref()
                 .ok_or(UsageError::MissingClusterName)?;
-            name.assign(&Store::open(subject)?)?;
+            let store = Store::open(subject)?;
+            store.mark_if_renamed(name)?;
+            name.assign(&store)?;
             let text = format!("Only a cluster with -cluster-name {name} can now use the archive.");
             report(text, &json!({ "cluster_name": name.to_string() }));
         }
@@ -106,12 +108,12 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let database = flags.database.as_deref();
     let store = flags.source.store(&flags.subject, database)?;
     let timelines = flags.source.open(&flags.subject, database)?;
-    let head = timelines.choose(Some(id))?.head;
-    let catalog = head.and_then(|head| head.state?.settings.catalog);
+    let selected = timelines.choose(Some(id))?;
+    let catalog = selected.head.and_then(|head| head.state?.settings.catalog);
     let catalog = catalog.filter(|_| database.is_none_or(str::is_empty));
+    let mark = Mark::Selected(archive::timestamp::now().0);
     if catalog.is_some() {
-        // A copied volume keeps its groups, so only the running cluster can tell its own commits.
-        Mark::Lost(archive::timestamp::now().0).create(&store)?;
+        mark.create(&store)?;
     }
     timelines.select(id)?;
     let mut outcomes = Outcomes::begin(|output, _| {
@@ -122,48 +124,73 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
         Ok(request_review(&store)?)
     });
     if let Some(catalog) = catalog {
-        let deadline = Instant::now() + REVIEW_TIMEOUT;
+        if has_copied_volume(&timelines, selected) {
+            wait_for_review(&store, &mark, Duration::from_secs(flags.wait))?;
+        }
         let catalog_store = store.database(CATALOG_ID);
-        select_group(&catalog_store, Some(catalog.group.0), deadline)?;
+        select_group(&catalog_store, Some(catalog.group.0))?;
         let query = "SELECT uuid, record -> 'group' FROM databases";
         let groups = query_catalog(&catalog_store, None, query)?;
         outcomes.cover_named(&store, None, |outcomes, all| {
             outcomes.run(&all, |named, _| {
                 let group = groups.get(named.store.database_id());
                 let group = group.and_then(|group| group.as_ref()?.parse().ok());
-                Ok(select_group(&named.store, group, deadline)?)
+                Ok(select_group(&named.store, group)?)
             });
         });
     }
     outcomes.finish()
 }
 
-/// Selects the timeline that has all commits of `group`. If there is none, waits until `deadline`
-/// for the running cluster to resolve a conflict.
-fn select_group(
-    store: &Store,
-    group: Option<u128>,
-    deadline: Instant,
-) -> Result<(), archive::Error> {
-    loop {
-        let catalog = Catalog::load(store)?;
-        let writer = |timeline: &Timeline| Some(timeline.head?.state?.cluster.0);
-        let mut own = Vec::from_iter(catalog.timelines());
-        own.retain(|timeline| group.is_some() && writer(timeline) == group);
-        let is_newest =
-            |newest: &&&Timeline| own.iter().all(|other| catalog.contains(newest, other));
-        match (catalog.choose(None), own.iter().rfind(is_newest)) {
-            (Ok(default), _) if own.is_empty() || writer(default) == group => return Ok(()),
-            (_, Some(newest)) => return catalog.select(newest.id()),
-            (Err(archive::Error::Empty), None) => return Ok(()),
-            (_, None) if Instant::now() < deadline => sleep(POLL_MIN),
-            (Err(error), None) => return Err(error),
-            (Ok(_), None) => {
-                return Err(archive::Error::Ambiguous(
-                    own.iter().map(ToString::to_string).collect(),
-                ));
-            }
+fn writer(timeline: &Timeline) -> Option<u128> {
+    Some(timeline.head?.state?.cluster.0)
+}
+
+/// Whether a rival runs on a copy of the volumes. It then has the same groups, and only the
+/// selected cluster can tell which commits are its own.
+fn has_copied_volume(timelines: &Catalog, selected: &Timeline) -> bool {
+    let mut rivals = timelines
+        .tips()
+        .into_iter()
+        .filter(|tip| !timelines.contains(selected, tip));
+    rivals.any(|rival| {
+        let reason = rival.record.as_ref().map(|record| record.reason);
+        writer(rival) == writer(selected) || reason == Some(archive::Reason::Recovery)
+    })
+}
+
+fn wait_for_review(store: &Store, mark: &Mark, timeout: Duration) -> Result<(), ClientError> {
+    note("Waiting for the selected cluster to compare its named databases with the archive.");
+    let started = Instant::now();
+    while mark.exists(store)? {
+        if started.elapsed() > timeout {
+            return Err(ClientError::SelectionUnconfirmed);
         }
+        sleep(POLL_MIN);
+    }
+    Ok(())
+}
+
+/// Selects the timeline that has all commits of `group`, unless the default one is that group's.
+fn select_group(store: &Store, group: Option<u128>) -> Result<(), archive::Error> {
+    let catalog = Catalog::load(store)?;
+    let mut own = Vec::from_iter(catalog.timelines());
+    own.retain(|timeline| group.is_some() && writer(timeline) == group);
+    if own.is_empty()
+        || catalog
+            .choose(None)
+            .is_ok_and(|default| writer(default) == group)
+    {
+        return Ok(());
+    }
+    match own
+        .iter()
+        .rfind(|newest| own.iter().all(|other| catalog.contains(newest, other)))
+    {
+        Some(newest) => catalog.select(newest.id()),
+        None => Err(archive::Error::Ambiguous(
+            own.iter().map(ToString::to_string).collect(),
+        )),
     }
 }
 
@@ -373,4 +400,3 @@ impl Snapshots {
 }
 
 const POLL_MIN: Duration = Duration::from_millis(500);
-const REVIEW_TIMEOUT: Duration = Duration::from_secs(60);

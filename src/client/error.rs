@@ -142,6 +142,13 @@ pub enum ClientError {
         /// How long the command waited.
         timeout: Duration,
     },
+    /// No running cluster has selected the timelines of the named databases.
+    #[error(
+        "the named databases may still have the commits of a copy. Start the selected cluster, and \
+         wait for `wallaby status`. If it is lost, check each with `wallaby restore URL --database \
+         NAME --list`"
+    )]
+    SelectionUnconfirmed,
     /// A response with status 200 has an `error` field; carries the text of that field.
     #[error("{0}")]
     Sql(String),

@@ -150,6 +150,9 @@ impl Task {
                     drop(watchdog);
                     return self.load(empty, None);
                 }
+                if let Some(name) = &self.name {
+                    store.mark_if_renamed(name)?;
+                }
                 let downloaded = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
                 downloaded

@@ -44,11 +44,16 @@ impl DatabaseOperations {
     pub fn new(
         own: Option<(Store, ArchiveOptions)>,
         source: Option<SourceArchive>,
+        replaces_original: bool,
         maintenance: MaintenanceOptions,
         memory: MemoryLimit,
     ) -> Self {
         Self {
-            archives: Arc::new(Archives { own, source }),
+            archives: Arc::new(Archives {
+                own,
+                source,
+                replaces_original,
+            }),
             limits: Arc::new(Limits::new(memory)),
             maintenance,
             default: OnceLock::new(),
@@ -208,14 +213,15 @@ impl Operations for DatabaseOperations {
         let request = |mark: &Mark| {
             let database = match mark {
                 Mark::Damaged(id) | Mark::Review(_, Some(id)) => Some(id.parse().ok()?),
-                Mark::Lost(_) | Mark::Review(_, None) => None,
+                Mark::Lost(_) | Mark::Selected(_) | Mark::Review(_, None) => None,
+                Mark::Renamed => Some(DatabaseId::CATALOG),
                 Mark::Verified => return None,
             };
             Some(ReviewRequest {
                 name: mark.file(),
                 database,
                 is_damaged: matches!(mark, Mark::Damaged(_)),
-                selects: matches!(mark, Mark::Lost(_)) && self.archiver.get()?.is_selected(),
+                selects: matches!(mark, Mark::Selected(_)) && self.archiver.get()?.is_selected(),
             })
         };
         let marks = self.archiver.get().map(ArchiverHandle::marks);

@@ -167,8 +167,8 @@ impl CatalogBootstrapper {
         default.group().set_catalog(old, location).await?;
         Ok(Some(format!(
             "Recovered the catalog from {explanation} Check the list of databases, and repeat \
-             recent deletions and revocations. The log of node {bootstrapper} names any adopted \
-             databases, which need new tokens."
+             recent deletions, revocations and rotations of the signing key. The log of node \
+             {bootstrapper} names any adopted databases, which need new tokens."
         )))
     }
 

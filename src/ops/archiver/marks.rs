@@ -84,7 +84,7 @@ pub(super) fn follow_keys(context: &Context) -> Result<(), ArchiveError> {
 /// Reports a problem until all databases have been reviewed after a loss.
 pub(super) fn loss_problem(catalog: &Catalog) -> Option<Problem> {
     let mut marks = catalog.marks().iter();
-    marks.any(|mark| matches!(mark, Mark::Lost(_))).then(|| {
+    marks.any(|mark| matches!(mark, Mark::Lost(_) | Mark::Selected(_))).then(|| {
         Problem::critical(
             "the archive is new, has lost objects, or has other keys or timelines than before, and \
              may lack named databases",

@@ -24,14 +24,14 @@ pub struct SourceArchive {
     pub key: Option<PathBuf>,
     /// The name that the archive must have, unless it has none.
     pub cluster_name: Option<ClusterName>,
-    /// Whether the operator has said that this cluster replaces the one that wrote the archive.
-    pub is_replaced: bool,
 }
 
 /// The archives that can hold a database. The cluster's own takes precedence.
 pub(super) struct Archives {
     pub(super) own: Option<(Store, ArchiveOptions)>,
     pub(super) source: Option<SourceArchive>,
+    /// Whether the operator has said that a restored cluster replaces the original.
+    pub(super) replaces_original: bool,
 }
 
 impl Archives {
@@ -168,11 +168,15 @@ impl Archives {
     }
 
     pub(super) fn is_copy(&self) -> Result<bool, Error> {
-        if self.source.as_ref().is_none_or(|source| source.is_replaced) {
+        if self.replaces_original {
             return Ok(false);
         }
-        let own = timelines(self.own()?, Some(DatabaseId::CATALOG))?;
-        Ok(own.as_ref().map_or(Ok(None), restorable)?.is_none())
+        let Some(own) = self.own()? else {
+            return Ok(true);
+        };
+        let catalog = timelines(Some(own.clone()), Some(DatabaseId::CATALOG))?;
+        Ok(catalog.as_ref().map_or(Ok(None), restorable)?.is_none()
+            || archive::Mark::Renamed.exists(&own)?)
     }
 
     fn own_ids(&self) -> Result<BTreeSet<String>, Error> {

@@ -235,6 +235,15 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
             expected
         );
     }
+    let synced = Archive::new();
+    cluster.stop(0);
+    wal_tests::third_party::copy(&archive.path("archive"), &synced.path("archive"));
+    start(&mut cluster);
+    assert_eq!(
+        status_with(&mut synced.start(1, &["-cluster-name=staging"]), &new),
+        401
+    );
+
     command(&cluster, &["token", "rotate", "-grace=1s", "-yes"]);
     // The period is rounded up to the next second.
     std::thread::sleep(std::time::Duration::from_secs(2));
@@ -287,8 +296,8 @@ fn selection_takes_the_tenants_back_from_a_copied_volume() {
     let archive = Archive::new();
     let (mut cluster, select) = run_stray_clone(&archive, true);
     printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
-    fixture::wait_healthy(&mut cluster);
     assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1]);
+    fixture::wait_healthy(&mut cluster);
 }
 
 #[test]
