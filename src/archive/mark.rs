@@ -135,6 +135,24 @@ impl Store {
         Ok(())
     }
 
+    /// The fingerprints of all keys that nodes have [recorded](Self::record_key).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the listing fails.
+    pub fn recorded_keys(&self) -> Result<Vec<String>, Error> {
+        self.list_children(&self.shared_path(KEYS))
+    }
+
+    /// Records that objects may depend on the key with this fingerprint.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the upload fails.
+    pub fn record_key(&self, fingerprint: &str) -> Result<(), Error> {
+        self.replace_at(&self.shared_path(KEYS).join(fingerprint), Vec::new())
+    }
+
     /// When each database of the archive last passed a full verification, by the store's clock.
     ///
     /// # Errors
@@ -158,3 +176,4 @@ impl Store {
 }
 
 const VERIFIED: &str = "verified";
+const KEYS: &str = "keys";

@@ -62,22 +62,28 @@ pub(super) fn record_loss(context: &Context, catalog: &Catalog) -> Result<(), Ar
 
 /// Records a loss if this node has dropped a key, on which a sleeping database may depend. Each
 /// node does so, because only the review after the last restart proves that none needs the key.
-/// The file `archive-keys` has the fingerprints of the node's last keys, one on each line.
+/// The file `archive-keys` has the fingerprints of the node's last keys, one on each line. A new
+/// node takes those in the archive, where release 0.4 has recorded none.
 pub(super) fn follow_keys(context: &Context) -> Result<(), ArchiveError> {
+    let store = &context.store;
     let path = context.database.config().data_dir.join("archive-keys");
-    let known = std::fs::read_to_string(&path).unwrap_or_default();
-    let keys = context.store.key_fingerprints();
-    let keys = Vec::from_iter(keys.iter().map(u32::to_string));
-    let has_dropped = known.lines().any(|old| !keys.iter().any(|key| key == old));
-    if has_dropped && !context.store.database_ids()?.is_empty() {
-        Mark::Lost(timestamp::now().0).create(&context.store)?;
+    let saved = std::fs::read_to_string(&path).unwrap_or_default();
+    let mut known = Vec::from_iter(saved.lines().map(str::to_owned));
+    let keys = Vec::from_iter(store.key_fingerprints().iter().map(u32::to_string));
+    if known == keys {
+        return Ok(());
+    } else if known.is_empty() {
+        known = store.recorded_keys()?;
     }
-    if known != keys.join("\n") {
-        // On a full disk the old file stays, and the next start repeats the review.
-        let staged = path.with_extension("new");
-        let written = std::fs::write(&staged, keys.join("\n"));
-        drop(written.and_then(|()| std::fs::rename(staged, path)));
+    let may_have_dropped = known.is_empty() || known.iter().any(|old| !keys.contains(old));
+    if may_have_dropped && !store.database_ids()?.is_empty() {
+        Mark::Lost(timestamp::now().0).create(store)?;
     }
+    for key in keys.iter().filter(|key| !known.contains(key)) {
+        store.record_key(key)?;
+    }
+    // Without the file, the next start at worst repeats the review.
+    drop(std::fs::write(path, keys.join("\n")));
     Ok(())
 }
 

@@ -73,13 +73,12 @@ impl Writer {
     pub(super) fn step(&mut self, is_leader: bool, watchdog: &Watchdog) -> bool {
         watchdog.reset();
         self.is_leading = is_leader;
-        let followed = self.follow_keys();
         let result = if is_leader {
             self.lead(watchdog)
         } else {
             self.follow()
         };
-        let result = result.and(followed);
+        let result = result.and_then(|()| self.follow_keys());
         watchdog.reset();
         let has_succeeded = result.is_ok();
         *self.context.view.lock() = self.view().filter(|_| has_succeeded);
@@ -91,6 +90,7 @@ impl Writer {
         if self.must_follow_keys {
             marks::follow_keys(&self.context)?;
             self.must_follow_keys = false;
+            self.leader_probes.reset();
         }
         Ok(())
     }

@@ -330,6 +330,8 @@ fn dropped_archive_key_is_reported_while_a_sleeper_needs_it() {
             .run(&["archive", "snapshot", &flag, "-database", name])
             .unwrap();
     }
+    // A replaced node does not remember its keys.
+    fs::remove_file(cluster.data_dir(0).join("archive-keys")).unwrap();
     restart(&mut cluster, &[&new]);
     cluster.wait_problem(0, "archive", &["acme", "earlier keys"]);
     assert_contains(&fixture::status(&cluster).unwrap_err(), "Recoverable: no");
