@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::cache::CacheError;
 use crate::files::{BeginRequest, CheckpointRequest, CommitRequest, Event, FileKind, Files};
 use crate::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
-use crate::programs::{Progress, SHARED};
+use crate::programs::{PENDING, Progress, SHARED};
 use crate::transaction::WriteError;
 use crate::wal_index::FILE_BYTES;
 use platform::processes::process_of;
@@ -114,7 +114,9 @@ impl MountedDatabase {
             warnings,
             ..
         } = &*self.files;
-        if kind == WRITE_LOCK {
+        // SQLite 3.40 locks the pending byte whenever a connection closes, and only then notices
+        // that the process has others. That lock permits nothing, so it need not be denied.
+        if kind == WRITE_LOCK && *bytes != PENDING {
             let process = process_of(pid);
             let has_wal_open = programs.lock().is_connected(process);
             warnings.exclusive_lock_denied(holder.owner, pid, has_wal_open);

@@ -19,7 +19,7 @@ use crate::files::{BeginRequest, Event, FileKind};
 use crate::locks::LockHolder;
 use crate::mount_point::Access;
 use crate::pins::View;
-use crate::programs::Progress;
+use crate::programs::{PENDING, Progress, SHARED};
 use crate::wal_index::FILE_BYTES;
 use crate::warnings::Warnings;
 use platform::processes::process_of;
@@ -478,8 +478,13 @@ impl Filesystem for MountedFiles {
         let holder = LockHolder { owner, handle };
         let pid = request.pid();
         let bytes = start..=end;
-        // A statement that was denied the exclusive lock also releases its read lock.
-        if (*file, kind) != (Shm, UNLOCK) {
+        // A statement that was denied the exclusive lock also releases its read lock, and may
+        // return from the pending lock to the shared one.
+        let is_cleanup = match kind {
+            UNLOCK => *file == Shm || start == *PENDING.start(),
+            _ => kind == READ_LOCK && bytes == SHARED,
+        };
+        if !is_cleanup {
             database.files.warnings.note_alive(owner, pid);
         }
         // SQLite calls `stat` all the time, and only its locks tell it from an archiver.

@@ -17,6 +17,8 @@ use crate::locks::LockHolder;
 
 /// The bytes of SQLite's shared lock on the main file.
 pub(crate) const SHARED: RangeInclusive<u64> = 0x4000_0002..=0x4000_01ff;
+/// The byte that SQLite locks on its way to a shared or an exclusive lock.
+pub(crate) const PENDING: RangeInclusive<u64> = 0x4000_0000..=0x4000_0000;
 pub(crate) const PRIVATE_WAL: &str = "a program sees the database without its -wal file, so its \
     commits would stay local; bind-mount the whole directory, and not one file. SQLite before \
     3.22 looks the same, and needs an upgrade";
@@ -54,7 +56,11 @@ pub(crate) struct Programs {
 
 impl Programs {
     pub(crate) fn lock(&mut self, holder: LockHolder, process: u32) {
-        if self.locks.iter().all(|lock| lock.holder != holder) {
+        // After a failed attempt at the exclusive lock, any connection repeats the shared one.
+        let is_same = |lock: &SharedLock| {
+            lock.holder == holder || (lock.holder.owner, lock.process) == (holder.owner, process)
+        };
+        if !self.locks.iter().any(is_same) {
             let since = Instant::now();
             self.locks.push(SharedLock {
                 holder,

@@ -148,7 +148,7 @@ fn other_journal_and_locking_modes_are_rejected() {
 /// The last connection of a process also asks for the exclusive lock, which is no mistake.
 #[test]
 fn closing_is_not_taken_for_another_journal_mode() {
-    let Some(fixture) = Fixture::start(1, &[]) else {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
     let mut mount = fixture.mount();
@@ -163,8 +163,13 @@ fn closing_is_not_taken_for_another_journal_mode() {
             scope.spawn(|| (0..300).for_each(|_| read()));
         }
     });
+    // In SQLite 3.40, the other connections of a process begin to ask for it too.
+    let mut program = shell(&mount);
+    let second = format!("ATTACH '{}' AS second; DETACH second", database.display());
+    assert_eq!(program.run(&format!("{INCREMENT}; {second}")), "");
     assert!(mount.stop().success());
     assert!(!mount.log_text().contains("journal_mode"));
+    assert_eq!(fixture.counter(), 1);
 }
 
 #[test]
