@@ -54,6 +54,8 @@ impl State {
             secure_delete: settings.secure_delete,
             capture_index: settings.capture_index,
             catalog: settings.catalog,
+            identity: settings.identity,
+            mount_file: settings.mount_file,
             ..Settings::default()
         };
         Self { settings, ..self }

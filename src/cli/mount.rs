@@ -45,6 +45,15 @@ pub(crate) struct MountFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     allow_other: bool,
+    /// Start the command although the database is empty, for a new installation.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    create: bool,
+    /// Record that PATH belongs to this database from now on, and exit without mounting.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL",
+        conflicts_with = "command")]
+    rebind: bool,
     /// URL of the command that responds with a status below 400 while it works.
     #[arg(long, value_name = "URL", requires = "command")]
     health_url: Option<String>,
@@ -172,6 +181,7 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
         name: flags.name,
         cluster,
         allows_others: flags.allow_other,
+        may_create: flags.create,
         command: flags
             .command
             .split_first()
@@ -187,7 +197,11 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
             }),
         loader: Box::new(Importer(flags.cluster)),
     };
-    let status = mount::run(config);
+    let status = if flags.rebind {
+        mount::rebind(&config).map(|()| ExitCode::SUCCESS)
+    } else {
+        mount::run(config)
+    };
     log_output::flush();
     Ok(status?)
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use archive::SourceFile;
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
+use wal::ClusterId;
 
 use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
@@ -50,7 +51,7 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     {
         return Err(UsageError::WouldOverwrite(existing).into());
     }
-    print_json(&load(&cluster, file, tables, flags.replace)?);
+    print_json(&load(&cluster, file, tables, flags.replace, None)?);
     Ok(())
 }
 
@@ -104,11 +105,14 @@ pub(crate) fn load(
     file: &Path,
     tables: Option<&str>,
     replace: bool,
+    identity: Option<ClusterId>,
 ) -> Result<Value, ClientError> {
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
         query = format!("{query}&tables={}", percent_encode(tables));
+    } else if let Some(ClusterId(identity)) = identity {
+        query = format!("{query}&identity={identity}");
     }
     let is_additive = !replace && tables.is_none();
     let (node, notices) = upload(cluster, &format!("/db/load{query}"), file, is_additive)?;

@@ -8,6 +8,7 @@ use archive::{
     windows_json,
 };
 use serde_json::{Value, json};
+use wal::ClusterId;
 
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
 use crate::cluster::Cluster;
@@ -71,6 +72,7 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
             Path::new(&flags.from),
             flags.tables.as_deref(),
             flags.yes,
+            None,
         );
     }
     let database = flags.cluster.database_name()?;
@@ -110,7 +112,9 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&catalog, timeline, target, &file)?;
-    let mut loaded = load_backup(&cluster, &file, flags.tables.as_deref(), flags.yes)?;
+    let tables = flags.tables.as_deref();
+    let identity = restored.settings.identity;
+    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, identity)?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
     }
@@ -254,6 +258,7 @@ pub(crate) fn load_backup(
     file: &Path,
     tables: Option<&str>,
     is_confirmed: bool,
+    identity: Option<ClusterId>,
 ) -> Result<Value, ClientError> {
     import::check(file)?;
     let mut replace = is_confirmed;
@@ -266,5 +271,5 @@ pub(crate) fn load_backup(
         confirm(false, &format!("The restore will overwrite {existing}."))?;
         replace = true;
     }
-    import::load(cluster, file, tables, replace)
+    import::load(cluster, file, tables, replace, identity)
 }

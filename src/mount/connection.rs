@@ -50,6 +50,8 @@ pub(crate) enum ConnectionError {
     OtherCluster,
     #[error("the node has another database of this name")]
     OtherDatabase,
+    #[error("the application uses another file name")]
+    OtherFile,
 }
 
 impl ConnectionError {
@@ -104,6 +106,8 @@ pub(crate) enum Purpose {
     /// For pages, after the last connection was lost during a transaction.
     Reclaim,
     Control,
+    /// For `-rebind`, which needs only the description of the database.
+    Rebind,
 }
 
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -126,6 +130,7 @@ impl Connection {
     pub(crate) async fn open(
         node: &str,
         database: &str,
+        file: Option<u64>,
         authentication: &Authentication,
         purpose: Purpose,
     ) -> Result<Self, ConnectionError> {
@@ -133,15 +138,17 @@ impl Connection {
         let (request, mut chunks) = mpsc::channel(1);
         let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
         let body = StreamBody::new(chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk))));
-        let (version, reclaim) = match purpose {
+        let (version, flag) = match purpose {
             Purpose::Pages => (VERSION, ""),
             Purpose::Reclaim => (VERSION, "&reclaim"),
             Purpose::Control => (CONTROL_VERSION, ""),
+            Purpose::Rebind => (VERSION, "&rebind"),
         };
+        let file = file.map(|file| format!("&file={file}")).unwrap_or_default();
         // The path names even the default database, because the credentials or the host name could
         // otherwise select another.
         let mut head = Request::post(format!(
-            "/d/{database}{PATH}?version={version}&reports{reclaim}"
+            "/d/{database}{PATH}?version={version}&reports&describe{flag}{file}"
         ))
         .header(
             HOST,

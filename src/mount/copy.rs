@@ -124,7 +124,7 @@ impl LocalCopy {
     pub(crate) fn report_tables(&self) {
         let mut image = vec![0; self.files.cache.page_size.len()];
         let is_empty = self.read(PageNumber::FIRST, &mut image).is_ok() && has_empty_schema(&image);
-        self.files.vitals.record_tables(!is_empty);
+        self.files.vitals.record_tables(self.exists() && !is_empty);
     }
 
     /// Reads a page into `image`, and returns its hash. If the page does not exist, `image` is

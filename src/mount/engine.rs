@@ -104,6 +104,10 @@ impl Engine {
         }
         let is_current = self.writer.is_viable().unwrap_or(self.follower.keeps_up());
         let is_current = is_current && outbox.is_connected();
+        // The supervisor must know of an emptied database before it counts as caught up.
+        if copy.version.index != copy.files.vitals.index() {
+            copy.report_tables();
+        }
         let staleness = self.follower.staleness.as_ref();
         copy.files
             .vitals

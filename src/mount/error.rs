@@ -69,6 +69,39 @@ pub enum MountError {
         /// The name of the database.
         database: String,
     },
+    /// The record at a path names another database.
+    #[error(
+        "{path} belongs to a database named {recorded:?}, and this is another one, so nothing was \
+         changed. Check -database and -host. If that database was lost or deleted, restore it from \
+         the archive. To use this one instead, run `{rebind}`"
+    )]
+    OtherDatabase {
+        /// The file or the directory.
+        path: PathBuf,
+        /// The name in the record.
+        recorded: String,
+        /// The command that rebinds the path.
+        rebind: String,
+    },
+    /// The database of this path has lost its tables. Has the command that rebinds the path.
+    #[error(
+        "the database of {0} had tables, and is now empty; restore its data. To begin again \
+         without that, run `{1}`, and then mount with -create"
+    )]
+    Emptied(PathBuf, String),
+    /// An application would take the database of this path for a new installation.
+    #[error(
+        "neither {0} nor the cluster's database has tables. Check the path, -database and -host, \
+         and begin on the host that has the data. For a new installation, pass -create once"
+    )]
+    Empty(PathBuf),
+    /// The command seems to be another application. Has the command that rebinds the path.
+    #[error(
+        "the application on this database uses another file name, so this mount cannot be its \
+         standby. For a second application, run `wallaby database create NAME` and mount with \
+         -database NAME. If the file was renamed, stop the other mounts, and run `{0}`"
+    )]
+    OtherFile(String),
     /// The local file could not be loaded into the cluster, and is still in its place.
     #[error("cannot adopt {0}: {1}")]
     Adoption(PathBuf, BoxError),

@@ -10,6 +10,7 @@
 //! | Modules | Threads | Responsibility |
 //! |---|---|---|
 //! | `run`, `mount`, `mount_point`, `local_file`, `sessions` | main | starting and stopping |
+//! | `binding`, `record` | main | which database a path belongs to |
 //! | `supervisor`, `lease`, `command`, `keeper`, `signals` | main | running the command |
 //! | `health_url`, `host_probe`, `readiness` | main, probe | the health of this host |
 //! | `link`, `connection`, `search` | main, engine | reaching the leader |
@@ -31,6 +32,7 @@
 //! * The process never opens its own files, because it could then not be killed.
 //! * The cache is disposable. Nothing in it is synced, or trusted after a restart.
 
+mod binding;
 mod cache;
 mod cluster_lock;
 mod command;
@@ -56,6 +58,7 @@ mod mount_point;
 mod pins;
 mod programs;
 mod readiness;
+mod record;
 mod run;
 mod search;
 mod sessions;
@@ -71,4 +74,4 @@ pub use config::{BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loade
 pub use error::MountError;
 pub use keeper::{KEEPER_NAME, run_keeper};
 pub use lease::move_lease;
-pub use run::run;
+pub use run::{rebind, run};

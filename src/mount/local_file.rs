@@ -40,13 +40,13 @@ impl LocalFile {
         self.sibling(kind.suffix())
     }
 
-    fn sibling(&self, suffix: &str) -> PathBuf {
+    pub(crate) fn sibling(&self, suffix: &str) -> PathBuf {
         let mut path = self.0.clone().into_os_string();
         path.push(suffix);
         path.into()
     }
 
-    fn failed(&self, action: &str) -> impl FnOnce(io::Error) -> MountError + use<> {
+    pub(crate) fn failed(&self, action: &str) -> impl FnOnce(io::Error) -> MountError + use<> {
         MountError::io(format!("{action} {}", self.0.display()))
     }
 
@@ -101,9 +101,9 @@ impl LocalFile {
             // This comes before the load, so that a full or read-only directory changes nothing.
             let staged = self.sibling(".wallaby-placeholder");
             let replaced = self
-                .write_placeholder(&staged)
+                .stage(&staged, PLACEHOLDER)
                 .map_err(self.failed("replace"));
-            let replaced = replaced.and_then(|()| {
+            let replaced = replaced.and_then(|_| {
                 if content == Content::Data {
                     self.load(database, loader)?;
                 }
@@ -151,12 +151,13 @@ impl LocalFile {
         })
     }
 
-    fn write_placeholder(&self, path: &Path) -> io::Result<()> {
+    /// Writes a file that is about to be renamed.
+    pub(crate) fn stage(&self, path: &Path, text: &str) -> io::Result<File> {
         fs::create_dir_all(self.directory())?;
         drop(fs::remove_file(path));
         let mut file = self.create_like(path)?;
-        file.write_all(PLACEHOLDER.as_bytes())?;
-        file.sync_all()
+        file.write_all(text.as_bytes())?;
+        file.sync_all().map(|()| file)
     }
 
     /// Opens a file. A new one gets the owner and the mode of the database, or of its directory.
@@ -191,7 +192,7 @@ impl LocalFile {
         File::open(self.directory())?.sync_all()
     }
 
-    fn directory(&self) -> &Path {
+    pub(crate) fn directory(&self) -> &Path {
         self.0.parent().unwrap_or(&self.0)
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::binding::{Binding, check_directory};
 use crate::cache::Cache;
 use crate::config::{DEFAULT_DATABASE, MountConfig};
 use crate::connection::Purpose;
@@ -20,12 +21,12 @@ use crate::engine::{Engine, STOP_TIMEOUT};
 use crate::error::MountError;
 use crate::files::Event;
 use crate::link::{Identity, Link};
-use crate::local_file::Content;
+use crate::local_file::{Content, LocalFile};
 use crate::mount_point::{Layout, MountPoint};
 use crate::search::Nodes;
 use crate::sessions::{Sessions, spawn};
 use crate::vitals::{HUNG, WriteRight};
-use mount_protocol::HEARTBEAT_INTERVAL;
+use mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
 /// The mounted databases.
 pub(crate) struct Mount {
@@ -39,13 +40,15 @@ pub(crate) struct Mount {
 }
 
 type Ended = oneshot::Receiver<Result<(), MountError>>;
-type Ready = oneshot::Sender<(MountedDatabase, Nodes)>;
+type Ready = oneshot::Sender<(MountedDatabase, Nodes, Description)>;
 
 /// The identity and the configuration that the engines of all databases share.
 struct MountSetup {
     identity: Identity,
     nodes: Nodes,
     point: MountPoint,
+    /// One for each database, in the order of their names.
+    bindings: Vec<Binding>,
     config: MountConfig,
 }
 
@@ -57,20 +60,20 @@ impl Mount {
         let setup = Arc::new(blocking(|| MountSetup::new(config, nodes)).await?);
         let mut copies = Vec::new();
         let mut ended = FuturesUnordered::new();
-        for name in setup.config.databases.keys().cloned() {
+        for index in 0..setup.bindings.len() {
             let (ready, copy) = oneshot::channel();
-            ended.push(spawn_engine(Arc::clone(&setup), name, ready)?);
+            ended.push(spawn_engine(Arc::clone(&setup), index, ready)?);
             copies.push(copy);
         }
-        let (databases, nodes): (Vec<_>, _) = tokio::select! {
+        let (databases, nodes, found): (Vec<_>, _, Vec<_>) = tokio::select! {
             biased;
             error = first_failure(&mut ended) => return Err(error),
-            Ok(copies) = try_join_all(copies) => copies.into_iter().unzip(),
+            Ok(copies) = try_join_all(copies) => copies.into_iter().collect(),
         };
         let adoption = (Arc::clone(&setup), databases.clone());
         tokio::select! {
             error = first_failure(&mut ended) => return Err(error),
-            adopted = blocking(move || adoption.0.adopt(&adoption.1)) => adopted?,
+            adopted = blocking(move || adoption.0.adopt(&adoption.1, &found)) => adopted?,
         }
         Ok(Self {
             sessions: Sessions::mount(&setup.point.layout, &databases, &setup.config)?,
@@ -117,6 +120,7 @@ impl Mount {
 impl MountSetup {
     fn new(config: MountConfig, nodes: Nodes) -> Result<Self, MountError> {
         let point = MountPoint::claim(&config)?;
+        check_directory(&point.layout, &config)?;
         let name = config.name.clone().unwrap_or_else(|| {
             let system = rustix::system::uname();
             let host = system.nodename().to_string_lossy();
@@ -125,21 +129,30 @@ impl MountSetup {
         Ok(Self {
             identity: Identity::generate(name)?,
             nodes,
+            bindings: Binding::read_all(&point.layout, &config)?,
             point,
             config,
         })
     }
 
-    /// Moves the data of local files into the cluster, unless one of them conflicts with it.
-    fn adopt(&self, databases: &[MountedDatabase]) -> Result<(), MountError> {
-        let Layout::InPlace(files) = &self.point.layout else {
-            return Ok(());
+    /// Moves the data of local files into the cluster, and binds the paths. Changes nothing if a
+    /// database conflicts with its file, or lacks its data.
+    fn adopt(
+        &self,
+        databases: &[MountedDatabase],
+        found: &[Description],
+    ) -> Result<(), MountError> {
+        let files = match &self.point.layout {
+            Layout::InPlace(files) => &files[..],
+            Layout::Directory(_) => &[],
         };
+        let each = || self.bindings.iter().zip(databases).enumerate();
         let mut bytes = 0;
-        for (file, database) in files.iter().zip(databases) {
-            if file.examine()? != Content::Data {
-                continue;
-            }
+        for (index, (binding, database)) in each() {
+            let content = files.get(index).map(LocalFile::examine).transpose()?;
+            let adopted = files.get(index).filter(|_| content == Some(Content::Data));
+            binding.check_tables(database, adopted.is_some(), &self.config)?;
+            let Some(file) = adopted else { continue };
             if database.files.vitals.has_tables() {
                 return Err(MountError::BothHaveData {
                     file: file.path().to_owned(),
@@ -153,8 +166,12 @@ impl MountSetup {
                 MountError::Adoption(file.path().to_owned(), reason.into())
             })?;
         }
-        for (file, database) in files.iter().zip(databases) {
-            let has_loaded = file.replace(&database.name, &*self.config.loader)?;
+        for (index, (binding, database)) in each() {
+            let replace = |file: &LocalFile| file.replace(&database.name, &*self.config.loader);
+            let has_loaded = files.get(index).map_or(Ok(false), replace)?;
+            // A WAL may have turned out to have no tables.
+            binding.check_tables(database, has_loaded, &self.config)?;
+            binding.save(database, &found[index], has_loaded)?;
             while has_loaded && !database.files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);
             }
@@ -203,27 +220,32 @@ pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, MountError> {
 
 /// Starts the engine thread of one database. The log lines and the error of a named database
 /// include its name.
-fn spawn_engine(setup: Arc<MountSetup>, name: String, ready: Ready) -> Result<Ended, MountError> {
+fn spawn_engine(setup: Arc<MountSetup>, index: usize, ready: Ready) -> Result<Ended, MountError> {
     let (end, ended) = oneshot::channel();
     let runtime = runtime()?;
     spawn("engine", move || {
+        let binding = &setup.bindings[index];
+        let name = &binding.name;
         let is_named = name != DEFAULT_DATABASE;
         let _span = is_named.then(|| tracing::error_span!("database", name).entered());
-        let result = runtime.block_on(serve(&setup, &name, ready));
-        drop(end.send(result.map_err(|error| error.of_database(&name))));
+        let result = runtime.block_on(serve(&setup, binding, ready));
+        drop(end.send(result.map_err(|error| error.of_database(name))));
     })?;
     Ok(ended)
 }
 
-async fn serve(setup: &MountSetup, name: &str, ready: Ready) -> Result<(), MountError> {
+async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<(), MountError> {
     let point = &setup.point;
     let (events, inbox) = unbounded_channel();
-    let nodes = setup.nodes.for_database(name);
-    if setup.config.command.is_some() && matches!(point.layout, Layout::InPlace(_)) {
-        // A cluster that is too old to grant the lease must say so before a file is adopted.
-        nodes.clone().find_leader(Purpose::Control).await?;
+    let name = &binding.name;
+    let nodes = binding.nodes(&setup.nodes, &setup.config);
+    let found = nodes.clone().find_leader(Purpose::Pages).await?;
+    let description = found.description.clone();
+    binding.check_identity(&description.ids, &setup.config)?;
+    if setup.config.command.is_some() {
+        // A cluster that would never grant the lease must say so before the path is changed.
+        nodes.find_leader(Purpose::Control).await?;
     }
-    let found = nodes.find_leader(Purpose::Pages).await?;
     tracing::info!(cache = %point.cache.display(), "updating the local copy");
     let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));
     let cache = Cache::open(&point.cache.join(name), found.cluster, found.page_size);
@@ -241,10 +263,10 @@ async fn serve(setup: &MountSetup, name: &str, ready: Ready) -> Result<(), Mount
     engine.run_until(LocalCopy::exists).await?;
     engine.copy.report_tables();
     let database = MountedDatabase {
-        name: name.to_owned(),
+        name: name.clone(),
         files: Arc::clone(&engine.copy.files),
         events,
     };
-    drop(ready.send((database, nodes)));
+    drop(ready.send((database, nodes, description)));
     engine.run_until(|_| false).await
 }

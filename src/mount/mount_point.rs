@@ -11,6 +11,7 @@ use crate::config::MountConfig;
 use crate::error::MountError;
 use crate::files::FileKind;
 use crate::local_file::LocalFile;
+use crate::record;
 
 /// The FUSE subtype by which a Wallaby mount is recognized in the mount table.
 pub(crate) const SUBTYPE: &str = "wallaby";
@@ -51,7 +52,7 @@ pub(crate) enum Layout {
 }
 
 impl Layout {
-    fn claim(config: &MountConfig) -> Result<Self, MountError> {
+    pub(crate) fn claim(config: &MountConfig) -> Result<Self, MountError> {
         let mut files = Vec::new();
         let mut used = BTreeSet::new();
         for given in config.databases.values() {
@@ -151,9 +152,12 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 
 /// Whether the mount point contains files. The `-wal` and `-shm` files of the databases do not
 /// count: SQLite leaves them there if the directory is unmounted while a program opens a database.
+/// Neither do the records of the databases' identities.
 fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
-    let beside = |name| ["wal", "shm"].map(|end| path.join(format!("{name}.db-{end}")));
-    let ignored = Vec::from_iter(config.databases.keys().flat_map(beside));
+    let beside =
+        |name| ["-wal", "-shm", record::STAGED].map(|end| path.join(format!("{name}.db{end}")));
+    let mut ignored = Vec::from_iter(config.databases.keys().flat_map(beside));
+    ignored.extend(record::records_in(path)?.into_keys());
     Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
 }
 

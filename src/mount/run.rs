@@ -7,6 +7,7 @@ use futures_util::future::select_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::binding;
 use crate::config::MountConfig;
 use crate::connection::Purpose;
 use crate::database::MountedDatabase;
@@ -35,6 +36,15 @@ pub fn run(config: MountConfig) -> Result<ExitCode, MountError> {
     // A name lookup that hangs must not delay the exit.
     runtime.shutdown_background();
     result.map(ExitCode::from)
+}
+
+/// Binds the paths to the configured databases, whatever they belonged to. Mounts nothing.
+///
+/// # Errors
+///
+/// A path is mounted or not writable, or a database does not exist.
+pub fn rebind(config: &MountConfig) -> Result<(), MountError> {
+    runtime()?.block_on(binding::rebind(config))
 }
 
 async fn serve(config: MountConfig) -> Result<u8, MountError> {

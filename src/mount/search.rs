@@ -13,7 +13,7 @@ use tokio_rustls::TlsConnector;
 use crate::config::{ClusterConfig, DEFAULT_DATABASE};
 use crate::connection::{Authentication, Connection, ConnectionError, Outbox, Purpose};
 use crate::error::MountError;
-use mount_protocol::{LeaderMessage, Welcome};
+use mount_protocol::{Description, LeaderMessage, Welcome};
 use transport::ClientTls;
 use wal::{ClusterId, PageSize};
 
@@ -21,6 +21,8 @@ use wal::{ClusterId, PageSize};
 #[derive(Clone)]
 pub(crate) struct Nodes {
     database: String,
+    /// The checksum of the file name, and the command that rebinds it, if the mount has a command.
+    file: Option<(u64, String)>,
     configured: Vec<String>,
     /// The voters, according to the last leader.
     learned: Vec<String>,
@@ -36,6 +38,7 @@ pub(crate) struct Found {
     pub(crate) connection: Connection,
     pub(crate) page_size: PageSize,
     pub(crate) cluster: ClusterId,
+    pub(crate) description: Description,
     pub(crate) nodes: Nodes,
 }
 
@@ -49,6 +52,7 @@ impl Nodes {
         };
         Ok(Self {
             database: DEFAULT_DATABASE.to_owned(),
+            file: None,
             configured: config.nodes.clone(),
             learned: Vec::new(),
             cluster: None,
@@ -65,8 +69,9 @@ impl Nodes {
 
     /// Returns these nodes for finding the leader of the database `name`. No leader may have been
     /// found through `self` yet.
-    pub(crate) fn for_database(&self, name: &str) -> Self {
+    pub(crate) fn for_database(&self, name: &str, file: Option<(u64, String)>) -> Self {
         Self {
+            file,
             database: name.to_owned(),
             ..self.clone()
         }
@@ -139,7 +144,10 @@ impl Nodes {
         error: ConnectionError,
         age: Duration,
     ) -> Result<ConnectionError, MountError> {
-        use ConnectionError::{OtherDatabase, Rejected};
+        use ConnectionError::{OtherDatabase, OtherFile, Rejected};
+        if let (OtherFile, Some((_, rebind))) = (&error, &self.file) {
+            return Err(MountError::OtherFile(rebind.clone()));
+        }
         let is_first = self.cluster.is_none();
         let is_named = self.database != DEFAULT_DATABASE;
         if is_first && error.is_permanent() && self.configured.contains(node) {
@@ -163,13 +171,20 @@ impl Nodes {
     }
 
     async fn connect(&self, node: &str, purpose: Purpose) -> Result<Found, ConnectionError> {
+        let file = self.file.as_ref().map(|(checksum, _)| *checksum);
         let mut connection =
-            Connection::open(node, &self.database, &self.authentication, purpose).await?;
+            Connection::open(node, &self.database, file, &self.authentication, purpose).await?;
+        let mut message = connection.exchange(&mut Outbox::default()).await?;
+        let mut description = Description::default();
+        if let Some(LeaderMessage::Description(received)) = message {
+            description = received;
+            message = connection.exchange(&mut Outbox::default()).await?;
+        }
         let Some(LeaderMessage::Welcome(Welcome {
             cluster,
             page_bytes,
             voters,
-        })) = connection.exchange(&mut Outbox::default()).await?
+        })) = message
         else {
             return Err(ConnectionError::Unexpected);
         };
@@ -182,7 +197,10 @@ impl Nodes {
         let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
         if !matches!(purpose, Purpose::Control) {
             tracing::info!(node, "connected to the leader");
+        } else if file.is_some() && description.file.or(file) != file {
+            return Err(ConnectionError::OtherFile);
         }
+        description.ids.push(cluster);
         let nodes = Self {
             learned: voters.iter().map(|voter| url_like(node, voter)).collect(),
             cluster: Some(cluster),
@@ -192,6 +210,7 @@ impl Nodes {
             connection,
             page_size,
             cluster: ClusterId(cluster),
+            description,
             nodes,
         })
     }

@@ -243,6 +243,7 @@ impl<'a> Supervisor<'a> {
         obstacle
             .or_else(|| self.stall(OBSTACLE_AFTER))
             .or_else(|| self.probe.missing_program())
+            .or_else(|| self.leases.vitals().find_map(Vitals::loss))
             .or_else(|| is_cut_off.then(|| "a leader does not accept it".to_owned()))
     }
 

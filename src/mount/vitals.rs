@@ -30,6 +30,7 @@ struct State {
     opened_at: Option<SystemTime>,
     is_in_use: bool,
     has_tables: bool,
+    had_tables: bool,
     index: u64,
     /// When the engine last ran.
     alive_at: Instant,
@@ -69,6 +70,7 @@ impl Vitals {
             opened_at: None,
             is_in_use: false,
             has_tables: false,
+            had_tables: false,
             index: 0,
             alive_at: Instant::now(),
             current_at: Instant::now(),
@@ -104,7 +106,15 @@ impl Vitals {
     }
 
     pub(crate) fn record_tables(&self, has_tables: bool) {
-        self.0.lock().has_tables = has_tables;
+        let mut state = self.0.lock();
+        state.has_tables = has_tables;
+        state.had_tables |= has_tables;
+    }
+
+    /// Why a command that starts now would take the database for a new installation.
+    pub(crate) fn loss(&self) -> Option<String> {
+        let state = self.0.lock();
+        (state.had_tables && !state.has_tables).then(|| EMPTIED.to_owned())
     }
 
     /// Records a round of the engine.
@@ -217,6 +227,7 @@ impl Vitals {
 }
 
 pub(crate) const HUNG: &str = "the disk of -cache does not respond";
+const EMPTIED: &str = "its database had tables, and is now empty; restore the data";
 const NO_TABLES: &str = "its command has created no table; if the application rejects an empty \
     database, stop the mount, delete the file, and run the application once without Wallaby";
 /// The kernel dates files by a clock that lags by up to one tick.

@@ -7,6 +7,10 @@
 //! transaction. With `reports`, a mount promises to report the errors of its programs. Release 0.4
 //! does so without the parameter, and cannot be told from 0.3, which does not.
 //!
+//! With `describe`, a [`Description`] precedes `Welcome`. A mount with a command passes the
+//! checksum of its file name as `file`, and `rebind` makes the leader forget the recorded one. A
+//! leader of 0.4 ignores all three.
+//!
 //! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!
 //! | Exchange | [`MountMessage`] | [`LeaderMessage`] |
@@ -187,6 +191,19 @@ pub enum LeaderMessage {
     Recall(String),
     /// The reply to `Move`: the name of the mount that now runs the command, or why none does.
     Moved(Result<String, String>),
+    /// The reply to the parameter `describe`.
+    Description(Description),
+}
+
+/// What a mount needs to tell whether a database is the one that its path belongs to.
+#[derive(Clone, Debug, Decode, Default, Encode, Eq, PartialEq)]
+pub struct Description {
+    /// The database's permanent identity, and the IDs of the groups that the current one continues.
+    pub ids: Vec<u128>,
+    /// The checksum of the file name that the database's application uses, if it has one.
+    pub file: Option<u64>,
+    /// Whether the cluster version is at least 0.5.
+    pub is_finalized: bool,
 }
 
 /// Describes the cluster to a mount that has connected.

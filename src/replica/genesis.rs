@@ -74,6 +74,7 @@ impl Genesis {
         let mut settings = Settings::genesis(origin.cluster, awaits_restore);
         if defines_cluster && self.consensus.outdated_member().is_none() {
             settings.cluster_version = ClusterVersion::CURRENT;
+            settings.identity = Some(origin.cluster);
         }
         let page_size = self.options.page_size;
         let image = genesis_page(page_size, AutoVacuum::None);

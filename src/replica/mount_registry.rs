@@ -62,6 +62,8 @@ pub(crate) struct ConnectedMount {
     pub(crate) rejection: Option<(String, Instant)>,
     /// Whether it has promised a control connection for the errors of its programs.
     pub(crate) reports: bool,
+    /// The checksum of its file name, if it has a command.
+    pub(crate) file: Option<u64>,
     report: Option<Report>,
     /// The mount to which this holder is about to be asked to yield.
     pub(crate) successor: Option<String>,
@@ -91,6 +93,7 @@ impl ConnectedMount {
             wants_lease: false,
             rejection: None,
             reports: false,
+            file: None,
             report: None,
             successor: None,
         }
@@ -297,6 +300,12 @@ impl MountRegistry {
     pub(crate) fn find(&self, matches: impl Fn(&ConnectedMount) -> bool) -> Option<String> {
         let mounts = self.mounts.borrow();
         Some(mounts.values().find(|mount| matches(mount))?.name.clone())
+    }
+
+    /// The checksum of the file name of the mount that holds the lease, while it is connected.
+    pub(crate) fn holder_file(&self, lease: MountLease) -> Option<u64> {
+        let file = |mount: &ConnectedMount| mount.file.filter(|_| lease.holder == Some(mount.id.0));
+        self.mounts.borrow().values().find_map(file)
     }
 
     /// The name of the mount that holds the write lock.

@@ -56,6 +56,14 @@ pub struct MountRequest {
     pub reclaims: bool,
     /// Whether the mount promises to report the errors of its programs.
     pub reports: bool,
+    /// Whether the mount asks for a description of the database.
+    pub describes: bool,
+    /// Whether the application may have a new file name from now on.
+    pub rebinds: bool,
+    /// The checksum of the file name, if the mount has a command.
+    pub file: Option<u64>,
+    /// The UUID of a named database.
+    pub uuid: Option<u128>,
     /// The bytes that the mount sends.
     pub input: BoxStream<'static, Bytes>,
     /// Completes when the connection should end, after the current transaction.
@@ -139,8 +147,22 @@ impl Mounts {
     /// The name of a mount whose programs might get errors without a report. Mounts are upgraded
     /// after the nodes, so none counts until the upgrade is finalized.
     pub(crate) fn unmonitored(&self) -> Option<String> {
-        let is_finalized = self.consensus.cluster_version() >= ClusterVersion::V0_5;
-        self.mount_registry.unmonitored().filter(|_| is_finalized)
+        self.mount_registry
+            .unmonitored()
+            .filter(|_| self.is_finalized())
+    }
+
+    fn is_finalized(&self) -> bool {
+        self.consensus.cluster_version() >= ClusterVersion::V0_5
+    }
+
+    /// The file name that a mount with a command must have: that of the holder, or else that of the
+    /// last one, unless it has left the database empty.
+    fn application_file(&self) -> Option<u64> {
+        let settings = self.settings.get();
+        let has_data = self.restore.header_page_count() > 1;
+        let current = self.mount_registry.holder_file(settings.mount_lease);
+        current.or(settings.mount_file.filter(|_| has_data))
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.

@@ -27,7 +27,7 @@ use store::open::Store;
 use store::settings::{Change, SettingsStore};
 use store::transactions::Transactions;
 use store::write::WriteQueue;
-use wal::{ClusterVersion, SessionSecret};
+use wal::{ClusterId, ClusterVersion, SessionSecret};
 
 /// Commits changes of the settings while this node is the leader.
 pub(crate) struct SettingsLeader {
@@ -84,12 +84,19 @@ impl SettingsLeader {
             SettingsRequest::Report | SettingsRequest::AdoptClusterVersion
         ) {
             self.consensus.leading().ok_or(LeaderError::NotLeader)?;
-            self.restore.check_restored()?;
+            // The identity follows a load at once, before `-auto-restore` has noticed that.
+            if !matches!(request, SettingsRequest::Identity(_)) {
+                self.restore.check_restored()?;
+            }
         }
         match request {
             SettingsRequest::Report => {}
             SettingsRequest::FinalizeUpgrade => self.finalize_upgrade(timeout).await?,
             SettingsRequest::AdoptClusterVersion => self.adopt_cluster_version().await?,
+            SettingsRequest::Identity(id) => {
+                self.commit(Change::Identity(ClusterId(id)), timeout)
+                    .await?;
+            }
             SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
             SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
@@ -248,7 +255,9 @@ impl SettingsLeader {
 
     async fn finalize_upgrade(&self, timeout: Duration) -> Result<(), LeaderError> {
         self.check_upgraded().await?;
-        self.commit(Change::FinalizeUpgrade, timeout).await?;
+        let cluster = self.consensus.cluster_id().ok_or(LeaderError::NotLeader)?;
+        self.commit(Change::FinalizeUpgrade(cluster), timeout)
+            .await?;
         // A member that lags may need the new version to catch up, so it cannot wait for the entry.
         self.adopt_cluster_version().await?;
         match self.ask_others(SettingsRequest::AdoptClusterVersion).await {

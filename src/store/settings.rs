@@ -31,8 +31,8 @@ use runtime::config::DatabaseConfig;
 use runtime::error::{Error, REBUILD};
 use sql::{Capture, CaptureLimits, SecureDelete};
 use wal::{
-    CatalogLocation, ClusterVersion, CommitTime, Delta, Departures, MountLease, RestoredFrom,
-    SessionSecret, Settings,
+    CatalogLocation, ClusterId, ClusterVersion, CommitTime, Delta, Departures, MountLease,
+    RestoredFrom, SessionSecret, Settings,
 };
 
 /// A change to the settings.
@@ -63,8 +63,12 @@ pub enum Change {
     },
     /// Replaces the record of the voters that were reaped or have left.
     Departures(Option<Departures>),
-    /// Raises the cluster version to that of this release.
-    FinalizeUpgrade,
+    /// Raises the cluster version to that of this release, and makes this ID the identity.
+    FinalizeUpgrade(ClusterId),
+    /// Replaces the identity, if the database has one.
+    Identity(ClusterId),
+    /// Records or forgets the file name of the mounted application.
+    MountFile(Option<u64>),
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
     /// lease of the mounts gets a new epoch, which fences and restarts the holder's command.
     Load {
@@ -78,6 +82,10 @@ pub enum Change {
         catalog: Option<CatalogLocation>,
         /// The archived state that the data comes from, if any.
         restored_from: Option<RestoredFrom>,
+        /// The identity to adopt, if the database has one.
+        identity: Option<ClusterId>,
+        /// The file name of the mounted application, unless the database has one.
+        mount_file: Option<u64>,
     },
 }
 
@@ -91,6 +99,11 @@ impl Change {
             capture: archived.capture_index.is_some(),
             catalog: archived.catalog,
             restored_from: archived.restored_from,
+            // Until an upgrade is finalized, mounts know a database by its cluster's ID.
+            identity: archived
+                .identity
+                .or(archived.restored_from.map(|origin| origin.cluster)),
+            mount_file: archived.mount_file,
         }
     }
 
@@ -123,14 +136,23 @@ impl Change {
             Self::Catalog { from, .. } if from != settings.catalog => {}
             Self::Catalog { to, .. } => settings.catalog = Some(to),
             Self::Departures(departures) => settings.departures = departures,
-            Self::FinalizeUpgrade => settings.cluster_version = ClusterVersion::CURRENT,
+            Self::FinalizeUpgrade(cluster) => {
+                settings.cluster_version = ClusterVersion::CURRENT;
+                settings.identity.get_or_insert(cluster);
+            }
+            Self::Identity(identity) => settings.identity = settings.identity.and(Some(identity)),
+            Self::MountFile(file) => settings.mount_file = file,
             Self::Load {
                 foreign_keys,
                 secure_delete,
                 capture,
                 catalog,
                 restored_from,
+                identity,
+                mount_file,
             } => {
+                settings.identity = settings.identity.map(|own| identity.unwrap_or(own));
+                settings.mount_file = settings.mount_file.or(mount_file);
                 settings.restored_from = settings.restored_from.or(restored_from);
                 settings.catalog = settings.catalog.or(catalog);
                 if settings.mount_lease.holder.is_some() {

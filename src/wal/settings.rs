@@ -22,6 +22,8 @@
 //! | 13 | 153 | `departures`; see [`Departures`] |
 //! | 14 | 1 | `cluster_version`: 5 |
 //! | 15 | 1 | `secure_delete`: 1 or 2 |
+//! | 16 | 16 | `identity` |
+//! | 17 | 8 | `mount_file` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -68,6 +70,11 @@ pub struct Settings {
     pub cluster_version: ClusterVersion,
     /// The last `PRAGMA secure_delete` of a client: 0 is off, 1 is on, and 2 is `FAST`.
     pub secure_delete: u8,
+    /// In the default database, from cluster version 0.5: what the UUID is to a named database. It
+    /// starts as the cluster's ID, but outlasts a restore from the archive and a recovery.
+    pub identity: Option<ClusterId>,
+    /// From cluster version 0.5: the checksum of the file name under which a command last ran.
+    pub mount_file: Option<u64>,
 }
 
 /// The oldest release that may run in a cluster. It enables all formats and requests of that
@@ -214,6 +221,8 @@ impl Settings {
                 15,
                 (self.secure_delete > 0).then(|| vec![self.secure_delete]),
             ),
+            (16, self.identity.map(|id| id.0.to_le_bytes().to_vec())),
+            (17, number(self.mount_file)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -239,6 +248,7 @@ impl Settings {
             let (value, rest) = field.ok_or(SettingsError::Truncated)?;
             let invalid = SettingsError::InvalidField(tag);
             let number = value.try_into().map(u64::from_le_bytes).or(Err(invalid));
+            let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
             match (tag, value) {
                 (1, [byte @ (0 | 1)]) => settings.foreign_keys = Some(*byte == 1),
                 (2, _) => settings.foreign_keys_time = CommitTime(number?),
@@ -254,7 +264,6 @@ impl Settings {
                 (9, _) => settings.mount_lease.epoch = number?,
                 (10, _) => settings.mount_lease.holder = Some(number?),
                 (11, _) => {
-                    let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
                     let (cluster, group) = value.split_at(value.len() / 2);
                     let cluster = ClusterId(id(cluster)?);
                     let group = ClusterId(id(group)?);
@@ -266,6 +275,8 @@ impl Settings {
                 (13, _) => settings.departures = Some(Departures::decode(value).ok_or(invalid)?),
                 (14, [5]) => settings.cluster_version = ClusterVersion::V0_5,
                 (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
+                (16, _) => settings.identity = Some(ClusterId(id(value)?)),
+                (17, _) => settings.mount_file = Some(number?),
                 (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }

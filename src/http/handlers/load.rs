@@ -12,7 +12,7 @@ use host::DatabaseState;
 use replica::{Content, Upload};
 use runtime::auth::Credentials;
 use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LoadOptions, RequestError};
+use runtime::requests::{LoadOptions, RequestError, SqlResponse};
 use sql::RequestKind;
 
 use crate::encoding::response::{self, Envelope, Format};
@@ -79,8 +79,10 @@ pub(crate) async fn handle(
     let key = raw_key
         .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
     let timeout = timeout(parameters, &upload);
-    let loading = server.database.load(upload, options, key, timeout, caller);
-    let served = loading.await;
+    let loading = server
+        .database
+        .load(upload, options, key, timeout, caller.clone());
+    let served = async { adopt_identity(server, parameters, caller, loading.await?).await }.await;
     let envelope = envelope(parameters, started.elapsed());
     let admin = server.host.databases().admin();
     if let (Some(record), Ok(served)) = (awaiting, &served)
@@ -97,6 +99,27 @@ pub(crate) async fn handle(
         }
         Err(error) => respond::error(&error, &envelope),
     }
+}
+
+/// Completes a successful load for `wallaby restore`, which passes the identity in its archive.
+async fn adopt_identity(
+    server: &Server,
+    parameters: &Parameters,
+    caller: Option<Credentials>,
+    served: SqlResponse,
+) -> Result<SqlResponse, RequestError> {
+    if let Some(Ok(identity)) = parameters.text("identity").map(str::parse)
+        && served.reply.errors().next().is_none()
+    {
+        let admin = server.database.admin();
+        let adopting = admin.adopt_identity(identity, parameters.timeout, caller);
+        adopting.await.map_err(|error| {
+            RequestError::Unknown(format!(
+                "the data was loaded, but mounts may need -rebind: {error}"
+            ))
+        })?;
+    }
+    Ok(served)
 }
 
 fn envelope(parameters: &Parameters, elapsed: Duration) -> Envelope {

@@ -40,6 +40,10 @@ pub(crate) async fn handle(
         is_control,
         reclaims: parameters.flag("reclaim"),
         reports: parameters.flag("reports"),
+        describes: parameters.flag("describe"),
+        rebinds: parameters.flag("rebind"),
+        file: parameters.text("file").and_then(|file| file.parse().ok()),
+        uuid: server.record.as_ref().map(|record| record.uuid.into()),
         input: input.scan((), |(), bytes| ready(bytes.ok())).boxed(),
         stop: Box::pin(async move {
             tokio::select! {

@@ -327,6 +327,8 @@ paths:
         - $ref: '#/components/parameters/tables'
         - $ref: '#/components/parameters/replace'
         - $ref: '#/components/parameters/redirect'
+        - {name: identity, in: query, schema: {type: string},
+          description: "Set by `wallaby restore`: the identity by which mounts know the data."}
         - $ref: '#/components/parameters/timeout'
         - $ref: '#/components/parameters/timings'
         - $ref: '#/components/parameters/pretty'

@@ -33,7 +33,7 @@ pub(crate) fn validate(
     parameters: &Parameters,
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
-        Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings",
+        Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings, identity",
         Endpoint::Boot | Endpoint::Finalize | Endpoint::Promote | Endpoint::SetCapture(_) => {
             "timeout"
         }

@@ -185,6 +185,27 @@ impl<'a> Admin<'a> {
         })
     }
 
+    /// Gives the default database the identity of the archived state that was loaded into it. Has
+    /// no effect on a named database, or before the upgrade is finalized.
+    ///
+    /// # Errors
+    ///
+    /// See [`RequestError`].
+    pub fn adopt_identity(
+        self,
+        identity: u128,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            if self.slot.replica()?.store.settings.get().identity.is_some() {
+                let work = Operation::Settings(SettingsRequest::Identity(identity));
+                run_on_leader(self.slot, work, timeout, caller).await?;
+            }
+            Ok(())
+        })
+    }
+
     /// Lists the active requests of all nodes that reply within `timeout`, oldest first. With
     /// `cancel`, cancels and lists only the requests that have this id. Users can list and cancel
     /// their own requests, or all requests with the `statements` permission.

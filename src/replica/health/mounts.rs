@@ -109,7 +109,7 @@ fn holder(status: &MountsStatus, claims: &[Claim]) -> Option<Problem> {
     Some(Problem::critical(
         cause,
         "Start wallaby mount PATH -- COMMAND on a host, or read the log of a mount that waits. If \
-         the application is retired, release the lease with wallaby mount PATH -- true.",
+         the application is retired, release the lease with wallaby mount -create PATH -- true.",
     ))
 }
 

@@ -14,12 +14,18 @@ use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
 use super::{MountRequest, Mounts, follow, lease, write};
 use crate::mount_registry::ConnectedMount;
-use mount_protocol::{Activity, Decoder, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome};
+use crate::settings_leader::WRITE_TIMEOUT;
+use consensus::recover_cluster::recovered_from;
+use mount_protocol::{
+    Activity, Decoder, Description, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome,
+};
 use raft_log::LeaderId;
 use runtime::auth::Permission;
+use runtime::blocking::blocking;
 use runtime::mounts::MountState;
 use runtime::pool::Permit;
 use runtime::requests::{LeaderError, RequestError};
+use store::settings::Change;
 use transport::BoxFuture;
 use wal::PageSize;
 
@@ -47,7 +53,16 @@ impl Mounts {
         if !self.confirm(leader).await {
             return Err(LeaderError::NotLeader);
         }
+        let lease = self.settings.get().mount_lease;
+        if request.rebinds && may_write && self.mount_registry.holder_file(lease).is_none() {
+            let change = Change::MountFile(None);
+            self.settings_leader.commit(change, WRITE_TIMEOUT).await?;
+        }
         let (output, mut frames) = Output::new();
+        if request.describes {
+            let description = LeaderMessage::Description(self.describe(request.uuid).await);
+            output.send(&description).or(Err(LeaderError::NotLeader))?;
+        }
         let serving = serve(Arc::clone(self), leader, request, output);
         // On the runtime of the HTTP connection, which saves two wake-ups per message.
         tokio::spawn(self.tasks.adopt("serve a mount", serving));
@@ -57,6 +72,23 @@ impl Mounts {
             frames.poll_recv(context)
         });
         Ok(frames.map(|(frame, _)| frame).boxed())
+    }
+
+    /// A path that was bound during an upgrade may know only the ID that the group had then.
+    async fn describe(&self, uuid: Option<u128>) -> Description {
+        let settings = self.settings.get();
+        let restored = settings.restored_from.map(|origin| origin.cluster);
+        let dir = self.options.data_dir.clone();
+        let cluster = self.consensus.cluster_id();
+        let recovered = blocking(move || recovered_from(&dir, cluster?).ok()?).await;
+        let ids = [settings.identity, restored, recovered]
+            .into_iter()
+            .flatten();
+        Description {
+            ids: ids.map(|id| id.0).chain(uuid).collect(),
+            file: self.application_file(),
+            is_finalized: self.is_finalized(),
+        }
     }
 
     fn admit(&self, is_control: bool, may_write: bool) -> Result<Permit, RequestError> {
@@ -95,6 +127,7 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         mounts.last_commit(),
     );
     mount.reports = request.reports;
+    mount.file = request.file;
     let link = Link {
         mounts: &mounts,
         leader,
@@ -102,6 +135,7 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         id,
         name: mount.name.clone(),
         is_control: request.is_control,
+        file: request.file,
         client: request.client,
         registration: mounts.mount_registry.register(mount),
         output,

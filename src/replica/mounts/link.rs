@@ -25,6 +25,8 @@ pub(super) struct Link<'a> {
     pub(super) id: MountId,
     pub(super) name: String,
     pub(super) is_control: bool,
+    /// The checksum of the mount's file name, if it has a command.
+    pub(super) file: Option<u64>,
     pub(super) client: Client,
     pub(super) registration: MountRegistration<'a>,
     pub(super) output: Output,
@@ -57,6 +59,8 @@ pub(super) enum Disconnect {
     Silent,
     #[error("the mount has connected again")]
     Replaced,
+    #[error("the application uses another file name")]
+    OtherFile,
     #[error("this node is closing the connection")]
     Stopped,
     #[error("the mount sent an unexpected message")]

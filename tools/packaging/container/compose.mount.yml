@@ -3,6 +3,8 @@
 #
 #     WALLABY_HOST=node1,node2,node3 docker compose -f compose.mount.yml up
 #
+# Begin on the host that has the data. For a new installation, add -create to the first start only.
+#
 # No container engine has run this file. The tests imitate its volumes with mount namespaces.
 
 services:

@@ -20,7 +20,10 @@ const EXAMPLES: [(&str, &str); 48] = [
     ("man-pages .", "/directory"),
     ("keygen", "/file"),
     ("hash-password", "/hash"),
-    ("mount -json -cache cache db -- sh -c echo${IFS}[1]", "/0"),
+    (
+        "mount -json -create -cache cache db -- sh -c echo${IFS}[1]",
+        "/0",
+    ),
     ("changes enable", "/enabled"),
     (
         "shell CREATE/**/TABLE/**/t(v);INSERT/**/INTO/**/t/**/VALUES(1);SELECT*FROM/**/t",

@@ -2,6 +2,7 @@
 
 mod access;
 mod adoption;
+mod binding;
 mod cache;
 mod cluster_features;
 mod commits;

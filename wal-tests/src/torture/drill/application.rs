@@ -54,7 +54,7 @@ impl Application {
     /// Returns `None` if this process cannot mount what the faults need.
     pub(super) fn start(addresses: &[String]) -> Option<Self> {
         let hosts = [(); 2].map(|()| {
-            let mut host = Mount::prepare(addresses, &[], &[]);
+            let mut host = Mount::prepare(addresses, &["-create"], &[]);
             let program = host.dir().join("program");
             std::fs::write(&program, PROGRAM).expect("failed to write the program");
             // The program may open this file just after its bind mount has been removed, and would

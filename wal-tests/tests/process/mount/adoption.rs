@@ -16,8 +16,8 @@ fn prepare(fixture: &Fixture, databases: &str) -> Mount {
 }
 
 #[track_caller]
-fn assert_refused(mount: &mut Mount, message: &str) {
-    let files = |mount: &Mount| mount.run_script("cksum mnt/*").unwrap();
+pub(super) fn assert_refused(mount: &mut Mount, message: &str) {
+    let files = |mount: &Mount| mount.run_script("cksum mnt/* || true").unwrap();
     let before = files(mount);
     fs::write(mount.log_file(), "").unwrap();
     mount.spawn();

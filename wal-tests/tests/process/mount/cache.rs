@@ -158,6 +158,7 @@ fn running_mount_rejects_another_cluster() {
     assert_eq!(program.run(COUNTER), "1");
     program.run("PRAGMA wal_checkpoint");
     assert!(mount.stop().success());
+    super::binding::refuse_and_rebind(&mut mount, "belongs to a database");
     mount.spawn();
     mount.wait_ready();
     fixture.assert_state(0, &[&mount]);

@@ -65,7 +65,7 @@ fn command_that_rejects_an_empty_database_fails_the_status() {
     };
     wal_tests::databases::create(fixture.cluster.address(0), "new");
     let script = r#"sqlite3 "$0" .tables; mv "$0" "$0.corrupt"; exec sleep 600"#;
-    let flags = ["-database", "new"];
+    let flags = ["-database", "new", "-create"];
     let mut mount = Mount::prepare(&fixture.cluster.addresses(), &flags, &["sh", "-c", script]);
     mount
         .command_line

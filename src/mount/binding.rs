@@ -1,0 +1,220 @@
+//! The *binding* of a path to its database, so that missing data never looks like a first start.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::config::MountConfig;
+use crate::connection::Purpose;
+use crate::database::MountedDatabase;
+use crate::error::MountError;
+use crate::local_file::{Content, LocalFile};
+use crate::mount_point::Layout;
+use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
+use crate::search::Nodes;
+use crate::sessions::spawn;
+use mount_protocol::{Description, HEARTBEAT_INTERVAL};
+
+/// What was known at the path of one database when the mount started.
+pub(crate) struct Binding {
+    pub(crate) name: String,
+    file: LocalFile,
+    is_in_directory: bool,
+    has_placeholder: bool,
+    record: Option<Record>,
+}
+
+impl Binding {
+    pub(crate) fn read_all(layout: &Layout, config: &MountConfig) -> Result<Vec<Self>, MountError> {
+        let read = |(index, name): (usize, &String)| {
+            let is_in_directory = matches!(layout, Layout::Directory(_));
+            let file = LocalFile::new(match layout {
+                Layout::Directory(path) => path.join(format!("{name}.db")),
+                Layout::InPlace(files) => files[index].path().to_owned(),
+            });
+            let record = match Record::read(&file.sibling(RECORD)) {
+                Ok(None) if is_in_directory => Record::read(&file.sibling(SHM)),
+                record => record,
+            };
+            Ok(Self {
+                name: name.clone(),
+                is_in_directory,
+                has_placeholder: !is_in_directory && file.examine()? == Content::Placeholder,
+                record: record.map_err(file.failed("read the record beside"))?,
+                file,
+            })
+        };
+        config.databases.keys().enumerate().map(read).collect()
+    }
+
+    /// The nodes of this database, which are told the file name if the mount has a command.
+    pub(crate) fn nodes(&self, nodes: &Nodes, config: &MountConfig) -> Nodes {
+        let name = self.file.path().file_name().unwrap_or_default();
+        let checksum = crc32fast::hash(name.as_bytes()).into();
+        let file = (checksum, rebind_command(config));
+        nodes.for_database(&self.name, config.command.is_some().then_some(file))
+    }
+
+    pub(crate) fn check_identity(
+        &self,
+        ids: &[u128],
+        config: &MountConfig,
+    ) -> Result<(), MountError> {
+        match &self.record {
+            Some(record) if !ids.iter().any(|id| record.ids.contains(id)) => {
+                Err(mismatch(record, self.file.path(), config))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the database is empty although it should not be. The local file may be about to
+    /// fill it, if that `has_data`.
+    pub(crate) fn check_tables(
+        &self,
+        database: &MountedDatabase,
+        has_data: bool,
+        config: &MountConfig,
+    ) -> Result<(), MountError> {
+        let path = self.file.path().to_owned();
+        // A placeholder without a record stands for data in some database.
+        let needs_data = config.command.is_some() || self.has_placeholder && self.record.is_none();
+        let error = match &self.record {
+            _ if database.files.vitals.has_tables() => return Ok(()),
+            Some(record) if record.had_tables => MountError::Emptied(path, rebind_command(config)),
+            _ if needs_data && !has_data && !config.may_create => MountError::Empty(path),
+            _ => return Ok(()),
+        };
+        Err(error.of_database(&self.name))
+    }
+
+    /// Binds the path to a database that has passed the checks, and notes its first table.
+    pub(crate) fn save(
+        &self,
+        database: &MountedDatabase,
+        found: &Description,
+        has_loaded: bool,
+    ) -> Result<(), MountError> {
+        let mut ids = BTreeSet::from_iter(found.ids.iter().copied());
+        // A leader of 0.4 reports only one of the IDs.
+        if let Some(record) = &self.record
+            && record.ids.is_superset(&ids)
+        {
+            if record.had_tables && self.locations(found)[0].exists() {
+                return Ok(());
+            }
+            ids.clone_from(&record.ids);
+        }
+        let files = Arc::clone(&database.files);
+        if has_loaded || files.vitals.has_tables() {
+            return self.write(found, &ids, true).map(drop);
+        }
+        // The file stays open, because a mounted directory covers it.
+        let mut record = self.write(found, &ids, false)?;
+        spawn("binding", move || {
+            while !files.vitals.has_tables() {
+                std::thread::sleep(HEARTBEAT_INTERVAL / 10);
+            }
+            // The next start makes up for a failure.
+            drop(writeln!(record, "{TABLES}").and_then(|()| record.sync_all()));
+        })
+    }
+
+    /// Where the record belongs, and where else a directory may have it.
+    fn locations(&self, found: &Description) -> [PathBuf; 2] {
+        let is_hidden = self.is_in_directory && !found.is_finalized;
+        let suffixes = if is_hidden {
+            [SHM, RECORD]
+        } else {
+            [RECORD, SHM]
+        };
+        suffixes.map(|suffix| self.file.sibling(suffix))
+    }
+
+    fn write(
+        &self,
+        found: &Description,
+        ids: &BTreeSet<u128>,
+        has_tables: bool,
+    ) -> Result<File, MountError> {
+        let text = Record::encode(&self.name, ids, has_tables);
+        let [path, obsolete] = self.locations(found);
+        let staged = self.file.sibling(STAGED);
+        let write = || {
+            let record = self.file.stage(&staged, &text)?;
+            fs::rename(staged, path)?;
+            if self.is_in_directory && obsolete.exists() {
+                fs::remove_file(obsolete)?;
+            }
+            File::open(self.file.directory())?.sync_all()?;
+            Ok(record)
+        };
+        write().map_err(self.file.failed("record the database's identity beside"))
+    }
+}
+
+/// Replaces the records of all paths.
+pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
+    let layout = Layout::claim(config)?;
+    let nodes = Nodes::new(&config.cluster)?;
+    for binding in Binding::read_all(&layout, config)? {
+        let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);
+        let found = search.await?.description;
+        binding.write(&found, &found.ids.iter().copied().collect(), false)?;
+        let path = binding.file.path().display();
+        tracing::info!("{path} now belongs to the database {:?}", binding.name);
+    }
+    for path in unlisted(&layout, config)?.keys() {
+        fs::remove_file(path).map_err(MountError::io(format!("remove {}", path.display())))?;
+    }
+    Ok(())
+}
+
+/// Fails if a directory belongs to a database that the mount would leave out.
+pub(crate) fn check_directory(layout: &Layout, config: &MountConfig) -> Result<(), MountError> {
+    let other = unlisted(layout, config)?.into_values().next();
+    other.map_or(Ok(()), |record| {
+        Err(mismatch(&record, layout.path(), config))
+    })
+}
+
+fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError> {
+    let Layout::Directory(path) = layout else {
+        return Ok(Records::new());
+    };
+    let unreadable = MountError::io(format!("read {}", path.display()));
+    let mut records = records_in(path).map_err(unreadable)?;
+    records.retain(|_, record| !config.databases.contains_key(&record.database));
+    Ok(records)
+}
+
+fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {
+    MountError::OtherDatabase {
+        path: path.to_owned(),
+        recorded: record.database.clone(),
+        rebind: rebind_command(config),
+    }
+}
+
+/// The command line that rebinds this mount's paths. It lacks only the credentials.
+fn rebind_command(config: &MountConfig) -> String {
+    let quoted = |path: &PathBuf| {
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
+    };
+    let mut words = vec![format!("-host {}", config.cluster.nodes.join(","))];
+    let ca_file = config.cluster.ca_file.as_ref();
+    words.extend(ca_file.map(|file| format!("-ca-cert {}", quoted(file))));
+    if config.may_be_directory {
+        let names = Vec::from_iter(config.databases.keys().cloned());
+        words.push(format!("-database {}", names.join(",")));
+        words.extend(config.databases.values().next().map(quoted));
+    } else {
+        let paths = config.databases.iter();
+        words.extend(paths.map(|(name, path)| format!("{name}={}", quoted(path))));
+    }
+    format!("wallaby mount -rebind {}", words.join(" "))
+}

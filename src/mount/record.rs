@@ -1,0 +1,69 @@
+//! The file that says which database a path belongs to.
+//!
+//! The *record* `FILE.wallaby` has the lines `database NAME`, `id HEX` for each ID by which the
+//! database was last known, and `tables` once it has had any. One ID in common identifies the
+//! database. The record is not in the placeholder, which applications move away, and which a mount
+//! of 0.4 must still recognize. Such a mount also rejects unknown files in its directory, so there
+//! the record is in the covered `-shm` file until the upgrade is finalized. All functions block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+pub(crate) struct Record {
+    pub(crate) database: String,
+    pub(crate) ids: BTreeSet<u128>,
+    pub(crate) had_tables: bool,
+}
+
+impl Record {
+    /// A corrupt record matches no database.
+    pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
+        let text = match fs::read(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            bytes => String::from_utf8_lossy(&bytes?).into_owned(),
+        };
+        let values =
+            |key: &'static str| text.lines().filter_map(move |line| line.strip_prefix(key));
+        let ids = values("id ").filter_map(|id| u128::from_str_radix(id, 16).ok());
+        let is_record = text.starts_with(HEADER) || has_suffix(path, RECORD);
+        Ok(is_record.then(|| Self {
+            database: values("database ").collect(),
+            ids: ids.collect(),
+            had_tables: text.lines().any(|line| line == TABLES),
+        }))
+    }
+
+    pub(crate) fn encode(database: &str, ids: &BTreeSet<u128>, had_tables: bool) -> String {
+        let mut lines = vec![HEADER.to_owned(), format!("database {database}")];
+        lines.extend(ids.iter().map(|id| format!("id {id:032x}")));
+        lines.extend(had_tables.then(|| TABLES.to_owned()));
+        lines.join("\n") + "\n"
+    }
+}
+
+pub(crate) type Records = BTreeMap<PathBuf, Record>;
+
+pub(crate) fn records_in(directory: &Path) -> io::Result<Records> {
+    let mut records = Records::new();
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if has_suffix(&path, RECORD) || has_suffix(&path, SHM) {
+            records.extend(Record::read(&path)?.map(|record| (path, record)));
+        }
+    }
+    Ok(records)
+}
+
+fn has_suffix(path: &Path, suffix: &str) -> bool {
+    path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
+}
+
+const HEADER: &str = "# The database of `wallaby mount` at this path. Change it with -rebind.";
+pub(crate) const TABLES: &str = "tables";
+pub(crate) const RECORD: &str = ".wallaby";
+pub(crate) const SHM: &str = "-shm";
+/// The suffix of a record while it is written.
+pub(crate) const STAGED: &str = ".wallaby-new";

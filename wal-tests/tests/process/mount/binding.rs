@@ -1,0 +1,187 @@
+//! A path stays with its database, and missing data never looks like a first start.
+
+use std::fs;
+
+use serde_json::json;
+use wal_tests::cluster::Formation;
+use wal_tests::databases::{create, delete, execute, query};
+use wal_tests::mount::{Mount, wait};
+use wal_tests::{process, scratch};
+
+use super::adoption::assert_refused;
+use super::fixture::{COUNTER, Fixture, INCREMENT, SCHEMA, shell, shell_at};
+
+const OTHER: &str = "belongs to a database";
+const EMPTY: &str = "pass -create";
+
+/// Asserts that the mount does not start, and runs the command that it has printed.
+#[track_caller]
+pub(super) fn refuse_and_rebind(mount: &mut Mount, message: &str) {
+    assert_refused(mount, message);
+    let log = mount.log_text();
+    let mut quoted = log.split('`');
+    let flags = quoted
+        .find_map(|it| it.strip_prefix("wallaby mount"))
+        .unwrap();
+    let line = format!("'{}' mount{flags}", process::binary().display());
+    mount.run_script(&line).unwrap();
+}
+
+/// Replaces the arguments after `-cache DIR`. `MNT` stands for the mount's directory.
+fn with<'a>(mount: &'a mut Mount, arguments: &str) -> &'a mut Mount {
+    let point = mount.point().display().to_string();
+    let words = arguments.split(' ').map(|word| word.replace("MNT", &point));
+    mount.command_line.splice(6.., words);
+    mount
+}
+
+#[track_caller]
+fn assert_runs(mount: &mut Mount) {
+    mount.spawn();
+    assert!(mount.wait_end().success());
+}
+
+#[track_caller]
+fn increment(mount: &mut Mount, names: &[&str]) {
+    mount.spawn();
+    mount.wait_ready();
+    for name in names {
+        assert_eq!(shell_at(&mount.file(name)).run(INCREMENT), "");
+    }
+    assert!(mount.stop().success());
+}
+
+#[test]
+fn path_rejects_another_database_until_it_is_rebound() {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let address = fixture.cluster.address(0);
+    for (name, path) in [("a", "MNT/a.db"), ("b", "MNT")] {
+        let mount = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
+        let own = format!("-database {name} {path}");
+        create(address, name);
+        execute(address, name, SCHEMA);
+        increment(with(mount, &own), &[name]);
+        assert_refused(with(mount, &format!("{path} -- true")), OTHER);
+        delete(address, name);
+        create(address, name);
+        assert_refused(with(mount, &format!("-create {own} -- true")), OTHER);
+        execute(address, name, SCHEMA);
+        refuse_and_rebind(with(mount, &own), OTHER);
+        increment(mount, &[name]);
+        assert_eq!(query(address, name, COUNTER), json!([[1]]));
+        refuse_and_rebind(with(mount, &format!("{path} -- true")), OTHER);
+        assert_runs(mount);
+    }
+    assert_eq!(fixture.counter(), 0);
+}
+
+#[test]
+fn empty_database_needs_create_and_an_emptied_one_needs_more() {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let address = &fixture.cluster.address(0).to_owned();
+    create(address, "a");
+    let mount = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
+    assert_refused(with(mount, "-database a,default MNT -- true"), EMPTY);
+    assert_refused(with(mount, "-database a MNT/a.db -- true"), EMPTY);
+    with(mount, "-create -database a MNT/a.db -- sleep 600").spawn();
+    mount.wait_log("started the command");
+    assert_eq!(shell(mount).run(SCHEMA), "");
+    let has_tables = "grep tables mnt/a.db.wallaby";
+    wait("the record", || mount.run_script(has_tables).is_ok());
+    let binary = process::binary().display();
+    let load =
+        format!("sqlite3 x VACUUM; '{binary}' import -replace -host {address} -database a x");
+    mount.run_script(&load).unwrap();
+    fixture
+        .cluster
+        .wait_problem(0, "mount_lease", &["is now empty"]);
+    mount.stop();
+    assert_eq!(mount.log_text().matches("started the command").count(), 1);
+    refuse_and_rebind(mount, "is now empty");
+    assert_runs(with(mount, "-create -database a MNT/a.db -- true"));
+
+    // Without its record, the placeholder is that of release 0.4.
+    mount.run_script("rm mnt/a.db.wallaby").unwrap();
+    assert_refused(with(mount, "-database a MNT/a.db"), EMPTY);
+    execute(address, "a", SCHEMA);
+    increment(mount, &["a"]);
+    assert_refused(with(mount, "MNT/a.db"), OTHER);
+    assert_eq!(query(address, "a", COUNTER), json!([[1]]));
+}
+
+#[test]
+fn standby_with_another_file_name_is_rejected() {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let prepare = |()| Mount::prepare(&fixture.cluster.addresses(), &[], &["sleep", "600"]);
+    let [holder, other] = &mut [(); 2].map(prepare);
+    holder.spawn();
+    holder.wait_log("started the command");
+    // The remedy must not displace an application that runs.
+    refuse_and_rebind(with(other, "MNT/other.db -- true"), "another file name");
+    assert_eq!(shell(holder).run(INCREMENT), "");
+    holder.stop();
+    refuse_and_rebind(other, "another file name");
+    assert_runs(other);
+    assert_refused(holder, "another file name");
+    assert_eq!(fixture.counter(), 1);
+}
+
+/// Waits until the archive has the counters, and starts the node without its data.
+fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
+    for name in ["default", "a"] {
+        wait("the archive to have the last commit", || {
+            let dir = scratch::on_disk();
+            let to = dir.path().to_str().unwrap();
+            let output = process::run(&["restore", "-database", name, archive, to]);
+            let file = dir.path().join("restored.db");
+            output.status.success() && shell_at(&file).run(COUNTER) == counter
+        });
+    }
+    fixture.cluster.stop(0);
+    fs::remove_dir_all(fixture.cluster.data_dir(0)).unwrap();
+    fixture.cluster.start_all(&Formation::Join);
+}
+
+#[test]
+fn identity_outlasts_restores_and_recoveries() {
+    let dir = scratch::on_disk();
+    let archive = &format!("file://{}/archive", dir.path().display());
+    let Some(mut fixture) = Fixture::start(1, &["-archive", archive, "-auto-restore", archive])
+    else {
+        return;
+    };
+    let hosts = fixture.cluster.addresses();
+    create(&hosts[0], "a");
+    execute(&hosts[0], "a", SCHEMA);
+    let both = &mut Mount::prepare(&hosts, &["-database", "a,default"], &[]);
+    increment(both, &["a", "default"]);
+    // This path misses the first restore, so that only the permanent identity can match.
+    let idle = &mut Mount::prepare_directory(&hosts, &[]);
+    increment(idle, &[]);
+    lose_cluster(&mut fixture, archive, "1");
+    increment(both, &["a", "default"]);
+
+    let arguments = fixture.cluster.arguments(0);
+    arguments.retain(|word| !["-archive", "-auto-restore", archive].contains(&word.as_str()));
+    lose_cluster(&mut fixture, archive, "2");
+    assert_refused(with(idle, "MNT -- true"), OTHER);
+    let restored = process::run(&["restore", "-host", &hosts[0], archive]);
+    assert!(restored.status.success(), "{restored:?}");
+
+    let cluster = &mut fixture.cluster;
+    cluster.stop(0);
+    cluster.move_node(0);
+    let peers = json!([{ "id": "node1", "address": cluster.flag(0, "-raft-addr") }]);
+    let file = cluster.data_dir(0).join("raft/peers.json");
+    fs::write(file, peers.to_string()).unwrap();
+    cluster.start_node(0);
+    cluster.address(0).clone_into(&mut idle.command_line[3]);
+    increment(with(idle, "MNT"), &["default"]);
+    assert_eq!(fixture.counter(), 3);
+}
