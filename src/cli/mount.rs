@@ -330,4 +330,43 @@ impl Loader for Importer {
     fn load(&self, database: &str, file: &Path) -> Result<(), BoxError> {
         Ok(client::import::load_into_empty(&self.0, database, file)?)
     }
+
+    fn have_same_data(&self, files: [&Path; 2]) -> bool {
+        compare(files).unwrap_or(false)
+    }
 }
+
+/// Compares rows rather than pages, because a load may convert the page size.
+fn compare(files: [&Path; 2]) -> Result<bool, BoxError> {
+    let open = |file: &Path| -> Result<_, BoxError> {
+        let path = file.canonicalize()?.to_string_lossy().replace('%', "%25");
+        let path = path.replace('?', "%3f").replace('#', "%23");
+        let uri = format!("file:{path}?mode=ro&immutable=1");
+        Ok(rusqlite::Connection::open(uri)?)
+    };
+    let first = open(files[0])?;
+    let second = open(files[1])?;
+    let mut queries = first.prepare(COMPARED_QUERIES)?;
+    for query in queries.query_map([], |row| row.get::<_, String>(0))? {
+        let query = query?;
+        let mut statements = [first.prepare(&query)?, second.prepare(&query)?];
+        let columns = statements[0].column_count();
+        let [mut left, mut right] = statements.each_mut().map(rusqlite::Statement::raw_query);
+        loop {
+            match (left.next()?, right.next()?) {
+                (None, None) => break,
+                (Some(left), Some(right))
+                    if (0..columns).all(|column| left.get_ref(column) == right.get_ref(column)) => {
+                }
+                _ => return Ok(false),
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Lists queries that return all data, except for the statistics that the cluster maintains.
+const COMPARED_QUERIES: &str = r#"VALUES ('PRAGMA user_version'),
+    ('SELECT sql FROM sqlite_schema WHERE name NOT GLOB ''sqlite_*'' ORDER BY sql')
+    UNION ALL SELECT format('SELECT * FROM "%w" NOT INDEXED', name) FROM sqlite_schema
+    WHERE type = 'table' AND rootpage > 0 AND name NOT GLOB 'sqlite_stat*'"#;

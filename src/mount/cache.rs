@@ -36,6 +36,9 @@ pub(crate) enum Location {
     Frame(u32),
 }
 
+/// The extension of the main file, which is a SQLite database as of the last checkpoint.
+pub(crate) const MAIN_EXTENSION: &str = "pages";
+
 /// The open files of the cache.
 pub(crate) struct Cache {
     pub(crate) page_size: PageSize,
@@ -61,7 +64,7 @@ impl Cache {
         };
         Ok(Self {
             page_size,
-            main: open("pages", false)?,
+            main: open(MAIN_EXTENSION, false)?,
             main_hashes: open("page-hashes", true)?,
             main_pages: RwLock::default(),
             wal: open("frames", true)?,

@@ -65,7 +65,7 @@ pub struct CommandConfig {
     pub ready_address: Option<SocketAddr>,
 }
 
-/// The steps of an adoption that need SQLite or the HTTP API. Both block.
+/// The steps of an adoption that need SQLite or the HTTP API. All block.
 pub trait Loader: Send + Sync {
     /// Recovers a file that no program has open, so that it needs neither its WAL nor its journal.
     ///
@@ -80,6 +80,9 @@ pub trait Loader: Send + Sync {
     ///
     /// The database has tables, or the load has failed.
     fn load(&self, database: &str, file: &Path) -> Result<(), BoxError>;
+
+    /// Whether two files are known to have the same schema and rows. Ignores their WALs.
+    fn have_same_data(&self, files: [&Path; 2]) -> bool;
 }
 
 /// The name of the database that every cluster has.

@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fch
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::config::Loader;
+use crate::config::{BoxError, Loader};
 use crate::copy::has_empty_schema;
 use crate::error::MountError;
 use crate::files::FileKind;
@@ -62,10 +62,6 @@ impl LocalFile {
             }
             _ => {}
         }
-        let mut logs = ["-wal", "-journal"]
-            .map(|suffix| self.sibling(suffix))
-            .into_iter();
-        let log = logs.find(|log| log.metadata().is_ok_and(|metadata| metadata.len() > 0));
         let is_placeholder = start == PLACEHOLDER.as_bytes();
         if !is_placeholder && platform::is_open(&self.0) {
             return Err(MountError::InUse(self.0.clone()));
@@ -73,7 +69,7 @@ impl LocalFile {
         if !is_placeholder && platform::mounted_type(&self.0).is_some() {
             return Err(MountError::BindMounted(self.0.clone()));
         }
-        match (start.starts_with(MAGIC), log) {
+        match (start.starts_with(MAGIC), self.log()) {
             (true, None) if has_empty_schema(&start) => Ok(Content::EmptyDatabase),
             (true, _) => Ok(Content::Data),
             _ if !is_placeholder && !start.is_empty() => {
@@ -85,9 +81,20 @@ impl LocalFile {
         }
     }
 
-    /// Loads any data into `database`, keeps the file under another name, and creates the three
+    /// The WAL or the journal, unless both are missing or empty.
+    pub(crate) fn log(&self) -> Option<PathBuf> {
+        let logs = ["-wal", "-journal"].map(|suffix| self.sibling(suffix));
+        logs.into_iter()
+            .find(|log| log.metadata().is_ok_and(|metadata| metadata.len() > 0))
+    }
+
+    /// Calls `load` if there is data, keeps the file under another name, and creates the three
     /// mount points. Returns whether tables were loaded. After an error, the file is in its place.
-    pub(crate) fn replace(&self, database: &str, loader: &dyn Loader) -> Result<bool, MountError> {
+    pub(crate) fn replace(
+        &self,
+        loader: &dyn Loader,
+        load: impl FnOnce() -> Result<(), BoxError>,
+    ) -> Result<bool, MountError> {
         let not_adopted = |error| MountError::Adoption(self.0.clone(), error);
         if self.examine()? == Content::Data {
             loader.checkpoint(&self.0).map_err(not_adopted)?;
@@ -105,7 +112,7 @@ impl LocalFile {
                 .map_err(self.failed("replace"));
             let replaced = replaced.and_then(|_| {
                 if content == Content::Data {
-                    self.load(database, loader)?;
+                    self.load(load)?;
                 }
                 self.swap(&staged, content).map_err(self.failed("replace"))
             });
@@ -119,10 +126,10 @@ impl LocalFile {
         Ok(content == Content::Data)
     }
 
-    fn load(&self, database: &str, loader: &dyn Loader) -> Result<(), MountError> {
+    fn load(&self, load: impl FnOnce() -> Result<(), BoxError>) -> Result<(), MountError> {
         tracing::info!("adopting {}", self.0.display());
         let before = self.stamps();
-        let loaded = loader.load(database, &self.0).and_then(|()| {
+        let loaded = load().and_then(|()| {
             let is_untouched = !platform::is_open(&self.0) && self.stamps() == before;
             is_untouched.then_some(()).ok_or(USED_MEANWHILE.into())
         });

@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::binding::{Binding, check_directory};
-use crate::cache::Cache;
-use crate::config::{DEFAULT_DATABASE, MountConfig};
+use crate::cache::{Cache, MAIN_EXTENSION};
+use crate::config::{BoxError, DEFAULT_DATABASE, MountConfig};
 use crate::connection::Purpose;
 use crate::copy::LocalCopy;
 use crate::database::MountedDatabase;
@@ -153,6 +153,9 @@ impl MountSetup {
             let adopted = files.get(index).filter(|_| content == Some(Content::Data));
             binding.check_tables(database, adopted.is_some(), &self.config)?;
             let Some(file) = adopted else { continue };
+            if self.is_loaded(file, database) {
+                continue;
+            }
             if database.files.vitals.has_tables() {
                 return Err(MountError::BothHaveData {
                     file: file.path().to_owned(),
@@ -167,7 +170,8 @@ impl MountSetup {
             })?;
         }
         for (index, (binding, database)) in each() {
-            let replace = |file: &LocalFile| file.replace(&database.name, &*self.config.loader);
+            let replace =
+                |file: &LocalFile| file.replace(&*self.config.loader, || self.load(file, database));
             let has_loaded = files.get(index).map_or(Ok(false), replace)?;
             // A WAL may have turned out to have no tables.
             binding.check_tables(database, has_loaded, &self.config)?;
@@ -178,7 +182,35 @@ impl MountSetup {
         }
         Ok(())
     }
+
+    /// Whether the database has exactly the file's data, as after an adoption that was killed. A
+    /// note of the attempt would not prove that the tables came from this file.
+    fn is_loaded(&self, file: &LocalFile, database: &MountedDatabase) -> bool {
+        let stem = self.point.cache.join(&database.name);
+        let copy = stem.with_extension(MAIN_EXTENSION);
+        database.files.vitals.has_tables()
+            && file.log().is_none()
+            && self.config.loader.have_same_data([file.path(), &copy])
+    }
+
+    fn load(&self, file: &LocalFile, database: &MountedDatabase) -> Result<(), BoxError> {
+        if self.is_loaded(file, database) {
+            return Ok(());
+        }
+        let Err(error) = self.config.loader.load(&database.name, file.path()) else {
+            return Ok(());
+        };
+        // The load of a killed mount may have committed meanwhile, and must first reach the copy.
+        let has_arrived = (0..2 + file.bytes() / COPIED_BYTES_PER_HEARTBEAT).any(|_| {
+            std::thread::sleep(HEARTBEAT_INTERVAL);
+            self.is_loaded(file, database)
+        });
+        has_arrived.then_some(()).ok_or(error)
+    }
 }
+
+/// If the copy is slower than this, the next start completes the adoption.
+const COPIED_BYTES_PER_HEARTBEAT: u64 = 32 << 20;
 
 /// Runs `work` on another thread, because this one must still handle signals.
 async fn blocking<T: Send + 'static>(

@@ -134,3 +134,33 @@ fn file_that_exceeds_the_cache_is_not_adopted() {
         .unwrap();
     assert_refused(&mut mount, "choose another -cache");
 }
+
+#[test]
+fn adoption_that_was_killed_after_its_load_resumes() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let host = fixture.cluster.address(0);
+    create(host, "a");
+    let mut mount = prepare(&fixture, "a");
+    let edit = |mount: &Mount, sql: &str| {
+        mount
+            .run_script(&format!("sqlite3 mnt/a.db '{sql}'"))
+            .unwrap();
+    };
+    edit(&mount, &format!("PRAGMA page_size = 1024; {SCHEMA}"));
+    // These two steps leave what a kill between the load and the renaming does.
+    let file = mount.database().display().to_string();
+    fs::write(format!("{file}.wallaby-placeholder"), "This").unwrap();
+    let loaded = run(&["import", "-host", host, "-database", "a", &file]);
+    assert!(loaded.status.success(), "{loaded:?}");
+    edit(&mount, INCREMENT);
+    assert_refused(&mut mount, "have data");
+    edit(&mount, "UPDATE counter SET n = 0");
+    mount.spawn();
+    mount.wait_ready();
+    assert_eq!(shell(&mount).run(INCREMENT), "");
+    assert_eq!(query(host, "a", COUNTER), json!([[1]]));
+    let kept = mount.database().with_extension("db.before-wallaby");
+    assert_eq!(shell_at(&kept).run(COUNTER), "0");
+}
