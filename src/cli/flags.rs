@@ -99,7 +99,7 @@ pub(crate) enum Command {
     Lease(LeaseFlags),
     /// List the members, `add`, `remove NODE` or `promote NODE`, or `finalize` an upgrade.
     Members(client::members::MembersFlags),
-    /// Mount the database as a file for unmodified SQLite programs (experimental).
+    /// Mount the database as a file for unmodified SQLite programs.
     Mount(MountFlags),
     /// Restore the database from a backup, or from an archive at a point in time.
     Restore(client::restore::RestoreFlags),

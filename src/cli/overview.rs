@@ -15,7 +15,7 @@ Get started:
 Work with data:
   import         Load a SQLite file or an SQL dump
   database       Create, list, fork, restore and delete databases
-  mount          Mount a database as a file (experimental)
+  mount          Mount a database as a file
   lease          Move a mounted application to a standby
   changes        Print the change feed
 Operate a cluster:
