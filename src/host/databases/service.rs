@@ -14,7 +14,7 @@ use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
 use crate::groups::bootstrap::Bootstrapper;
-use crate::groups::catalog_group::{CatalogBootstrapper, follow, mirror_members};
+use crate::groups::catalog_group::{CatalogBootstrapper, follow, mirror_members, save_location};
 use crate::groups::moves::Mover;
 use crate::groups::reconciler::Reconciler;
 use crate::groups::seeds::Seeds;
@@ -219,6 +219,7 @@ impl Databases {
         tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
         tasks.spawn("poll nodes", reporter.keep_polling());
         tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
+        tasks.spawn("save the location", save_location(default.clone()));
         tasks.spawn("log the promises", assessor.log_changes());
         let default = default.clone();
         let archive = default.config().backups.archive.value();

@@ -333,6 +333,20 @@ pub(crate) async fn follow(
     }
 }
 
+/// Checkpoints the default database when the catalog moves. Until then only the log has the new
+/// location, and a recovery without that log would miss all named databases. Never returns.
+pub(crate) async fn save_location(default: Database) {
+    let mut saved = default.group().catalog();
+    loop {
+        saved = Some(default.group().wait_catalog(saved).await);
+        // The location is visible shortly before its entry counts as applied.
+        drop(default.catch_up(INTERVAL).await);
+        if let Err(error) = default.admin().checkpoint().await {
+            tracing::debug!(%error, "the next checkpoint saves the location of the catalog");
+        }
+    }
+}
+
 /// Applies each change of the catalog's replica to the copy in memory, until the replica closes.
 async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
     catalog.attach(Some(replica.replica().database().clone()));
