@@ -16,7 +16,7 @@ use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 
 use crate::applied_state::AppliedLogState;
-use crate::identity::{Identity, random_u64};
+use crate::identity::{Identity, random_u64, write_durably};
 use crate::member_list::MemberList;
 use crate::received_snapshot::install_in_place;
 use crate::redo_start::RedoStart;
@@ -201,6 +201,13 @@ pub fn recover_without_log(
     identity.raft_id = node;
     identity.is_bootstrapper = false;
     identity.save(dir)?;
+    let last = salvage.last_commit().map(|(_, hash)| hash);
+    let hashes = salvage.earlier_hashes().chain(last);
+    write_durably(
+        dir,
+        SALVAGED,
+        &Vec::from_iter(hashes.flat_map(|hash| hash.0.to_le_bytes())),
+    )?;
     salvage.save()?;
     let files = log_files(options)?;
     let log = Log::open(
@@ -209,6 +216,14 @@ pub fn recover_without_log(
         options.log_options(),
     )?;
     recover_database(options, log, files, CheckpointRecord::load(dir)?, true)
+}
+
+/// Whether the files of [`recover_without_log`] had passed through the state with this hash.
+/// Blocks.
+#[must_use]
+pub fn has_salvaged(dir: &Path, hash: DatabaseHash) -> bool {
+    let hashes = fs::read(dir.join(SALVAGED)).unwrap_or_default();
+    hashes.as_chunks().0.contains(&hash.0.to_le_bytes())
 }
 
 /// Fails if a log that reaches `index` has lost its end, and with it perhaps a vote. A clean close
@@ -464,3 +479,6 @@ fn without_database(
         discarded: None,
     }
 }
+
+/// The database hashes of a salvaged WAL, 16 little-endian bytes each.
+const SALVAGED: &str = "salvaged-hashes";

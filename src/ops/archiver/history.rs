@@ -108,7 +108,12 @@ pub(super) fn compare(context: &Context, state: &State) -> Result<Match, Archive
     Ok(match is_same {
         Some(true) => Match::Yes,
         None if state.cluster == applied.cluster || is_member() => Match::Presumed,
-        None if Some(state.cluster) == log.recovered_from(applied.cluster) => Match::Presumed,
+        // The positions of commits whose log was lost are only estimates.
+        _ if Some(state.cluster) == log.recovered_from(applied.cluster)
+            && (is_same.is_none() || log.has_salvaged(state.hash)) =>
+        {
+            Match::Presumed
+        }
         _ => Match::No,
     })
 }

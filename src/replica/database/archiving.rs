@@ -171,6 +171,11 @@ impl Archiving<'_> {
         recovered_from(&self.slot.options.data_dir, cluster).ok()?
     }
 
+    /// Whether this node has recovered the state with this hash without a log. Blocks.
+    pub fn has_salvaged(self, hash: wal::DatabaseHash) -> bool {
+        store::recovery::has_salvaged(&self.slot.options.data_dir, hash)
+    }
+
     /// Whether the log shows that a commit is the first one after the creation of the database.
     pub fn is_first_commit(self, commit: Position) -> bool {
         let header = |at: Position| {

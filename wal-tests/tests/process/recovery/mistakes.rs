@@ -135,8 +135,14 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
     archive.extend(&mut cluster, 1);
     let acme = create_archived(&archive, &mut cluster, "acme", 1);
     wait_asleep(&mut cluster, &acme);
+    // The WAL cannot count the chunks of this commit, so the archive seems to be ahead of it.
+    execute(
+        cluster.address(0),
+        "default",
+        "CREATE TABLE large AS SELECT randomblob(6000000)",
+    );
+    archive.extend(&mut cluster, 2);
     insert(&mut cluster, "acme", 2);
-    fixture::insert(&mut cluster, 2);
     lose_logs(&mut cluster, 0);
     assert_refuses_to_start(&mut cluster, 0, "raft/peers.json");
     fixture::write_peers_file(&cluster);
@@ -147,6 +153,8 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
     assert_eq!(fixture::rows(&mut cluster), [1, 2, 3]);
     command(&cluster, &["database", "recover", "-all", "-yes"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
+    fixture::wait_healthy(&mut cluster);
+    archive.run(&["verify"]).unwrap();
 
     lose_logs(&mut cluster, 0);
     for file in ["checkpoint", "db.sqlite"] {
