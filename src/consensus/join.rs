@@ -284,6 +284,7 @@ impl Joiner {
                 if attempts.may_join && self.consensus.contact().since_contact().is_none() =>
             {
                 attempts.was_removed = true;
+                self.membership.mark_rejoined();
                 tracing::warn!(
                     "this node was removed from the cluster; rejoining because -join is set"
                 );

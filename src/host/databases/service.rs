@@ -222,8 +222,6 @@ impl Databases {
         tasks.spawn("save the location", save_location(default.clone()));
         tasks.spawn("log the promises", assessor.log_changes());
         let default = default.clone();
-        let archive = default.config().backups.archive.value();
-        let archive = archive.unwrap_or_default().to_owned();
         tasks.spawn(
             "recover a missed catalog",
             Arc::clone(&catalog_bootstrapper).recover_missed(),
@@ -236,7 +234,7 @@ impl Databases {
                 .on(&bulk)
                 .spawn("supervise replicas", supervisor.run(statistics));
             let following = follow(
-                default,
+                default.clone(),
                 Arc::clone(&catalog),
                 Arc::clone(&table),
                 catalog_bootstrapper,
@@ -263,7 +261,7 @@ impl Databases {
             tasks.spawn("remove purged replicas", purging);
             let removing = remove_tombstoned(Arc::clone(&catalog), opener, nodes.own().clone());
             tasks.spawn("remove replicas", removing);
-            let scanning = scan(catalog, nodes, table, inventory, directory, archive);
+            let scanning = scan(catalog, nodes, table, inventory, directory, default);
             tasks.spawn("scan replicas", scanning);
             tasks.spawn("visit replicas", Arc::clone(&local_scrub).visit());
             tasks.spawn("scrub replicas", local_scrub.run());

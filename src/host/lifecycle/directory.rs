@@ -217,7 +217,7 @@ impl Directory {
         Ok(())
     }
 
-    fn mark_all_dirty(&self, groups: &[GroupKey]) -> io::Result<()> {
+    pub(crate) fn mark_all_dirty(&self, groups: &[GroupKey]) -> io::Result<()> {
         for key in groups {
             File::create(self.marker(*key))?;
         }

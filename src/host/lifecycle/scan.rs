@@ -14,26 +14,28 @@ use super::table::ReplicaTable;
 use crate::catalog::store::CatalogStore;
 use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
-use crate::record::GroupKey;
-use replica::{ScrubError, ScrubMode};
+use crate::record::{DatabaseRecord, GroupKey};
+use replica::{Database, ScrubError, ScrubMode};
 use runtime::blocking::blocking;
 use runtime::checks::Problem;
 
-/// Runs until the host closes. `archive` is the value of `-archive`, or empty.
+/// Runs until the host closes.
 pub(crate) async fn scan(
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     table: Arc<ReplicaTable>,
     inventory: Arc<Inventory>,
     directory: Directory,
-    archive: String,
+    default: Database,
 ) {
+    let archive = default.config().backups.archive.value();
+    let archive = archive.unwrap_or_default().to_owned();
     let mut is_confirmed = false;
     loop {
         close_deleted(&table, &inventory, &directory).await;
         // A copy that still replays its log does not list every replica that this node needs.
-        let has_caught_up =
-            is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
+        let has_caught_up = is_confirmed || catch_up(&catalog, &default, nodes.own()).await;
+        let has_rejoined = default.group().has_rejoined();
         // A replica is created before the catalog lists it, so the catalog is read first.
         let expected = catalog.select(|record| record.nodes.contains(nodes.own()));
         let keys: Vec<GroupKey> = expected.iter().filter_map(|record| record.key()).collect();
@@ -46,6 +48,9 @@ pub(crate) async fn scan(
             let mut found = find_unusable(&directory, &keys)?;
             if is_first {
                 directory.follow_archive(&archive, &keys)?;
+                if has_rejoined {
+                    directory.mark_all_dirty(&keys)?;
+                }
                 raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
                 for key in directory.dirty()? {
                     if keys.binary_search(&key).is_ok()
@@ -83,6 +88,27 @@ pub(crate) async fn scan(
         })
         .await;
     }
+}
+
+/// Refreshes the copy of the catalog. A node that has rejoined also asks for a repair of each of
+/// its groups, which may have replaced its replica while it ran without its volume.
+async fn catch_up(catalog: &CatalogStore, default: &Database, own: &String) -> bool {
+    if timeout(REFRESH_TIMEOUT, catalog.refresh()).await != Ok(Ok(())) {
+        return false;
+    } else if !default.group().has_rejoined() {
+        return true;
+    }
+    let repair = |record: &mut DatabaseRecord| {
+        if record.target.is_empty() && record.source.is_none() && record.key().is_some() {
+            record.target.clone_from(&record.nodes);
+        }
+    };
+    for record in catalog.select(|record| record.nodes.contains(own)) {
+        if catalog.update(record.uuid, &repair).await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 fn find_unusable(

@@ -5,6 +5,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::PathBuf;
 use std::process::Command;
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep};
@@ -413,4 +414,25 @@ fn nodes_must_agree_on_users_and_settings() {
     set_flag(&mut cluster, 2, "-auth", Some("off"));
     cluster.start_node(2);
     cluster.wait_problem(0, "flags", &["node3 has no -auth"]);
+}
+
+#[test]
+fn volume_that_returns_after_its_replacement_counts_only_when_repaired() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY]);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    let acme = record(cluster.address(0), "acme");
+    let dir = cluster.data_dir(2).to_owned();
+    let other = dir.with_extension("other");
+    fs::create_dir(&other).unwrap();
+    for _ in 0..2 {
+        wait_asleep(&mut cluster, &acme);
+        cluster.stop(2);
+        renameat_with(CWD, &dir, CWD, &other, RenameFlags::EXCHANGE).unwrap();
+        cluster.start_node(2);
+        command(&cluster, &["status", "-wait-seconds=50"]);
+    }
+    cluster.kill(1);
+    insert(&mut cluster, "acme", 2);
+    expect_rows(&mut cluster, "acme", &[1, 2]);
 }
