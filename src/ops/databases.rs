@@ -17,7 +17,7 @@ use host::{
 use tokio::time::{Instant, sleep};
 
 use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
-use crate::archiver::policy::{Policy, Schedule};
+use crate::archiver::policy::{Policy, Root, Schedule};
 use crate::archiver::{ArchiveOptions, Archiver, ArchiverHandle};
 use crate::maintenance::MaintenanceOptions;
 use archives::Archives;
@@ -34,7 +34,7 @@ pub struct DatabaseOperations {
     limits: Arc<Limits>,
     maintenance: MaintenanceOptions,
     /// Set by [`Self::attach`], because the host is opened with this value.
-    default: OnceLock<Database>,
+    default: Arc<OnceLock<Database>>,
     archiver: OnceLock<ArchiverHandle>,
 }
 
@@ -56,7 +56,7 @@ impl DatabaseOperations {
             }),
             limits: Arc::new(Limits::new(memory)),
             maintenance,
-            default: OnceLock::new(),
+            default: Arc::default(),
             archiver: OnceLock::new(),
         }
     }
@@ -87,6 +87,14 @@ impl DatabaseOperations {
         Ok(())
     }
 
+    fn root(&self) -> Option<Root> {
+        let (store, _) = self.archives.own.as_ref()?;
+        Some(Root {
+            store: store.clone(),
+            default: Arc::clone(&self.default),
+        })
+    }
+
     async fn run<T: Send + 'static>(
         &self,
         limit: &Limit,
@@ -113,7 +121,7 @@ impl Operations for DatabaseOperations {
                 claims_cluster_name: false,
                 label: Some(Box::new(move || label_of(uuid, &catalog))),
                 restarts_log: true,
-                root: Some(store.clone()),
+                root: self.root(),
             };
             // Each upload holds one part in memory.
             let store = store.database(&uuid.to_string()).with_upload_memory(0);
@@ -258,7 +266,11 @@ impl Operations for DatabaseOperations {
     }
 
     fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>> {
-        Box::pin(self.run(&self.limits.audits, move |archives| archives.remove(uuid)))
+        let root = self.root();
+        Box::pin(self.run(&self.limits.audits, move |archives| {
+            root.as_ref().map_or(Ok(()), Root::check_authority)?;
+            archives.remove(uuid)
+        }))
     }
 }
 

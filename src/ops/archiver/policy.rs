@@ -1,11 +1,13 @@
 //! What the owner of an archiver decides for it.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use runtime::requests::RequestError;
 
 use super::limits::Limits;
+use replica::Database;
+use runtime::checks::Check;
 
 /// The resources, the schedule and the duties of one archiver.
 pub(crate) struct Policy {
@@ -21,7 +23,40 @@ pub(crate) struct Policy {
     /// Whether each restore or recovery starts a new Raft log on a copy of the data.
     pub(crate) restarts_log: bool,
     /// The archive of the default database, if this one lies within it.
-    pub(crate) root: Option<archive::Store>,
+    pub(crate) root: Option<Root>,
+}
+
+/// The archive of a cluster, and its default database once that is open.
+pub(crate) struct Root {
+    pub(crate) store: archive::Store,
+    pub(crate) default: Arc<OnceLock<Database>>,
+}
+
+impl Root {
+    /// Whether the default database reports that another cluster may own the archive.
+    pub(super) fn is_disputed(&self) -> bool {
+        let health = self.default.get().map(|default| default.monitor().health());
+        let mut findings = health.iter().flat_map(|health| &health.findings);
+        findings.any(|finding| finding.check == Check::ArchiveTimeline)
+    }
+
+    /// Fails if the key is wrong, or if an operator has selected another cluster, whose sleeping
+    /// databases would not notice what this one writes or deletes. Blocks.
+    pub(crate) fn check_authority(&self) -> Result<(), archive::Error> {
+        let catalog = archive::Catalog::load(&self.store)?;
+        let id = self
+            .default
+            .get()
+            .and_then(|default| default.monitor().health().archive?.timeline);
+        let own = catalog
+            .timelines()
+            .find(|timeline| Some(timeline.id().0) == id);
+        if own.is_some_and(|own| !catalog.is_eligible(own)) {
+            let reason = "another cluster was selected; give this one its own -archive URL";
+            return Err(archive::Error::OutOfReach(reason.to_owned()));
+        }
+        Ok(())
+    }
 }
 
 type Label = Box<dyn Fn() -> Result<String, RequestError> + Send + Sync>;

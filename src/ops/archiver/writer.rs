@@ -179,10 +179,7 @@ impl Writer {
             (session, catalog) => {
                 let has_cluster_name = context.check_name()?;
                 let catalog = catalog.insert(Catalog::load(&context.store)?);
-                if let Some(root) = context.policy.root.as_ref().filter(|_| catalog.is_empty()) {
-                    // A new database has no object yet that would reveal a wrong or missing key.
-                    Catalog::load(root)?;
-                }
+                check_root(context, catalog)?;
                 if !has_cluster_name && catalog.is_empty() {
                     context.claim_name()?;
                 }
@@ -332,6 +329,23 @@ impl Writer {
             .archiving()
             .update_archive_status(|status| status.failure = failure);
     }
+}
+
+/// Looks at the whole archive before a named database writes, unless that merely resumes. A new
+/// database has no object yet that would reveal a wrong key.
+fn check_root(context: &Context, catalog: &Catalog) -> Result<(), ArchiveError> {
+    let Some(root) = &context.policy.root else {
+        return Ok(());
+    };
+    let group = context.database.archiving().applied_state()?.cluster;
+    let end = catalog
+        .choose(None)
+        .ok()
+        .and_then(|timeline| timeline.head?.state);
+    if end.is_none_or(|end| end.cluster != group) || root.is_disputed() {
+        root.check_authority()?;
+    }
+    Ok(())
 }
 
 fn report_probe(context: &Context, catalog: &Catalog, id: TimelineId, conflict: Option<Problem>) {

@@ -266,8 +266,8 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
     assert_eq!(status_with(&mut cluster, &last), 401);
 }
 
-/// Lets a clone write to a tenant that sleeps in production. Returns production and the remedy.
-fn run_stray_clone(archive: &Archive, copies_volume: bool) -> (ProcessCluster, String) {
+/// Lets a clone write to a tenant that sleeps in production. Returns both, and the remedy.
+fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 2], String) {
     let mut cluster = archive.start(1, &[SLEEPY]);
     let acme = create_archived(archive, &mut cluster, "acme", 1);
     wait_catalog(archive, &mut cluster, &[], "marker");
@@ -285,13 +285,13 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> (ProcessCluster, S
     clone.stop(0);
     start(&mut cluster);
     let select = remedy(&mut cluster, "If this cluster has the right data");
-    (cluster, select.replace('\'', ""))
+    ([cluster, clone], select.replace('\'', ""))
 }
 
 #[test]
 fn selection_takes_the_tenants_back_from_a_restored_clone_without_a_cluster() {
     let archive = Archive::new();
-    let (mut cluster, select) = run_stray_clone(&archive, false);
+    let ([mut cluster, _], select) = run_stray_clone(&archive, false);
     cluster.stop(0);
     printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
     wipe_all(&mut cluster);
@@ -303,10 +303,19 @@ fn selection_takes_the_tenants_back_from_a_restored_clone_without_a_cluster() {
 #[test]
 fn selection_takes_the_tenants_back_from_a_copied_volume() {
     let archive = Archive::new();
-    let (mut cluster, select) = run_stray_clone(&archive, true);
+    let ([mut cluster, mut clone], select) = run_stray_clone(&archive, true);
     printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
     assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1]);
     fixture::wait_healthy(&mut cluster);
+
+    start(&mut clone);
+    clone.wait_problem(0, "archive_timeline", &["another cluster"]);
+    command(&clone, &["database", "delete", "acme", "-purge", "-yes"]);
+    insert(&mut clone, "marker", 9);
+    clone.wait_problem(0, "archive", &["marker", "another cluster was selected"]);
+    for (name, rows) in [("acme", &[1][..]), ("marker", &[])] {
+        assert_eq!(archive.restore(&["-database", name]).unwrap().0, rows);
+    }
 }
 
 #[test]
