@@ -290,7 +290,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
                       Alternatively, load another state with `wallaby restore`, or \
-                      restart without -auto-restore.";
+                      start empty, without -auto-restore and -cluster-exists.";
 const NAME_REMEDY: &str = "To recover that cluster, restart with its -cluster-name. To make a copy \
                            of it, set -auto-restore-name to that name, and use another -archive \
                            and -auto-backup than the original.";
