@@ -341,8 +341,9 @@ pub(crate) async fn save_location(default: Database) {
         saved = Some(default.group().wait_catalog(saved).await);
         // The location is visible shortly before its entry counts as applied.
         drop(default.catch_up(INTERVAL).await);
-        if let Err(error) = default.admin().checkpoint().await {
-            tracing::debug!(%error, "the next checkpoint saves the location of the catalog");
+        while let Err(error) = default.admin().checkpoint().await {
+            tracing::debug!(%error, "cannot save the location of the catalog yet");
+            sleep(INTERVAL * 3).await;
         }
     }
 }
