@@ -151,6 +151,8 @@ impl Prometheus {
         for time in ["30s", "1m", "2m", "10m"] {
             rules = rules.replace(&format!("for: {time}\n"), &format!("for: {FOR}\n"));
         }
+        // This delay must outlast the restart of all three nodes.
+        rules = rules.replace("for: 15m", "for: 28s");
         // Checks are expected to be pending after a restart, so their rule keeps its hour.
         assert_eq!(
             rules.matches(FOR).count() + rules.matches("for: 1h").count(),
@@ -291,6 +293,8 @@ fn alerts_fire_on_faults_but_not_on_restarts() {
     fires(&mut cluster, "WallabyHealthCritical disk_space node3");
     cluster.kill(1);
     fires(&mut cluster, "WallabyNodeDown");
+    fires(&mut cluster, "WallabyUnavailable");
+    fires(&mut cluster, "WallabyDataAtRisk");
     cluster.kill(0);
     cluster.kill(2);
     fires(&mut cluster, "WallabyClusterDown");
