@@ -258,7 +258,8 @@ impl Drill {
         for node in 0..self.site.cluster().size() {
             let log = self.site.cluster().log_text(node);
             assert!(
-                !log.contains("a sleeping replica is corrupt"),
+                self.counts.contains_key("mistakes")
+                    || !log.contains("a sleeping replica is corrupt"),
                 "FALSE ALARM: no fault has corrupted {}",
                 name(node)
             );
