@@ -8,7 +8,8 @@
 //! membership would be unsafe: a node without the file would still follow the old configuration,
 //! could win votes from recovered nodes, and could overwrite their entries. With a new cluster id,
 //! the handshake rejects such a node, and also a node with a different file, whose derived id
-//! differs. An unlisted node that returns must therefore join with an empty data directory.
+//! differs. An unlisted node that returns must therefore join with an empty data directory,
+//! unless it awaits a rebuild and is given the file too.
 //!
 //! Each node applies the same transformation to its own log, so logs of different lengths still
 //! agree at every index that they share:
@@ -27,8 +28,8 @@
 //! `add_member`), and normal majorities apply. The cluster serves nothing until every listed voter
 //! is running, so a node that cannot be started must not be listed.
 //!
-//! Raft ids are never reused or invented. Each listed name must identify exactly one node in the
-//! local log. Any other node can join after the recovery.
+//! Raft ids are never reused, and only a node without its log gets a new one. Each listed name must
+//! identify exactly one node in the local log. Any other node can join after the recovery.
 //!
 //! Recovery is idempotent: a file that matches the current membership changes nothing. If a
 //! different file is applied before the first election, the new id is derived from the original

@@ -9,7 +9,8 @@
 //! Before the first leader creates the empty database, it asks the voters whether one of them has
 //! the flag, and records the result in that log entry. From then on no node serves the empty
 //! database, even after a failover or restart, and a leader without the flag transfers leadership
-//! to a voter that has it. A load ends the wait. So does restarting those voters without the flag.
+//! to a voter that has it. A load ends the wait. So does restarting those voters without the flag,
+//! unless they have `-cluster-exists`.
 //! A node that joins an existing cluster with the flag has no effect on the others.
 
 use std::sync::Arc;
