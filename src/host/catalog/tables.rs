@@ -37,6 +37,10 @@ pub(crate) struct Changes {
     pub(crate) token_secret: [u8; 32],
 }
 
+/// A retired secret, the Unix time of its expiry, and the current secret. Both are hexadecimal.
+#[derive(serde::Deserialize)]
+pub(crate) struct Rotation(String, i64, String);
+
 impl Tables<'_> {
     /// Creates the tables and the secret, unless they exist.
     pub(crate) async fn create(self) -> Result<()> {
@@ -51,10 +55,28 @@ impl Tables<'_> {
         let end = grace.map_or(0, |grace| {
             now.saturating_add(grace).as_secs().saturating_add(1)
         });
-        let end = || [Value::Integer(end.try_into().unwrap_or(i64::MAX))];
+        self.replace_secret(new_secret()?, end.try_into().unwrap_or(i64::MAX))
+            .await
+    }
+
+    /// Repeats the rotation in which another copy has retired the current secret, if there is one.
+    pub(crate) async fn repeat_rotation(self, rotations: &[Rotation]) -> Result<()> {
+        for Rotation(retired, expires_at, current) in rotations {
+            let query = "SELECT unhex(?) FROM catalog WHERE hex(token_secret) = ?";
+            let query = statement(query, [text(current), text(retired)]);
+            let [rows] = self.run(RequestKind::Query, [query]).await?;
+            if let Some(secret) = rows.into_iter().flatten().next() {
+                return self.replace_secret(secret, *expires_at).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Expired secrets stay in the table, so that a stale copy of the catalog can be recognized.
+    async fn replace_secret(self, secret: Value, expires_at: i64) -> Result<()> {
+        let end = || [Value::Integer(expires_at)];
         let create = "CREATE TABLE IF NOT EXISTS retired(secret BLOB, expires_at INTEGER)";
-        let prune = "DELETE FROM retired WHERE expires_at <= unixepoch()
-            OR rowid NOT IN (SELECT rowid FROM retired ORDER BY 1 DESC LIMIT 4)";
+        let prune = "DELETE FROM retired WHERE rowid < (SELECT max(rowid) FROM retired) - 100";
         let statements = [
             statement(create, []),
             statement("UPDATE retired SET expires_at = min(expires_at, ?)", end()),
@@ -63,7 +85,7 @@ impl Tables<'_> {
                 end(),
             ),
             statement(prune, []),
-            statement("UPDATE catalog SET token_secret = ?", [new_secret()?]),
+            statement("UPDATE catalog SET token_secret = ?", [secret]),
         ];
         self.run(RequestKind::Execute, statements).await.map(drop)
     }
@@ -74,7 +96,10 @@ impl Tables<'_> {
         if self.integer(exists).await?.is_none() {
             return Ok(Vec::new());
         }
-        let query = statement("SELECT secret, expires_at FROM retired", []);
+        let query = statement(
+            "SELECT secret, expires_at FROM retired ORDER BY rowid DESC LIMIT 4",
+            [],
+        );
         let [rows] = self.run(RequestKind::Query, [query]).await?;
         let secrets = rows.iter().filter_map(|row| match &row[..] {
             [Value::Blob(secret), Value::Integer(end)] => {
@@ -322,8 +347,8 @@ impl Tables<'_> {
     }
 }
 
-/// Reads all records from a copy of the catalog that is not a replica.
-pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<DatabaseRecord>> {
+/// Reads all records and rotations from a copy of the catalog that is not a replica.
+pub(crate) async fn read_file(path: PathBuf) -> Result<(Vec<DatabaseRecord>, Vec<Rotation>)> {
     let query = "SELECT '[' || version || ',' || record || ']' FROM databases";
     let parse = |row: &String| {
         let (version, record): (i64, DatabaseRecord) =
@@ -332,7 +357,13 @@ pub(crate) async fn read_file(path: PathBuf) -> Result<Vec<DatabaseRecord>> {
     };
     blocking(move || {
         let rows = sql::query_file(&path, query).map_err(DatabaseError::unavailable)?;
-        rows.iter().map(parse).collect()
+        let records = rows.iter().map(parse).collect::<Result<_>>()?;
+        let query = "SELECT json_array(hex(secret), expires_at, hex(token_secret))
+            FROM retired, catalog";
+        // The table exists only after the first rotation.
+        let rows = sql::query_file(&path, query).unwrap_or_default();
+        let rotations = rows.iter().filter_map(|row| serde_json::from_str(row).ok());
+        Ok((records, rotations.collect()))
     })
     .await
 }

@@ -348,7 +348,8 @@ impl DatabasesAdmin {
         Tables(&self.catalog.replica().await?)
             .rotate_secret(grace)
             .await?;
-        self.catalog.refresh().await
+        self.catalog.refresh().await?;
+        self.wait_in_effect().await
     }
 
     /// Gives a database that has lost its quorum new replicas: from the copy `from`, or else from
@@ -615,7 +616,7 @@ impl DatabasesAdmin {
         last.ok_or(DatabaseError::NotFound(name.to_owned()))
     }
 
-    /// Changes a record, and waits briefly until all reachable nodes and the archive have it.
+    /// Changes a record, and waits until the change is in effect.
     fn change<'a>(
         &'a self,
         uuid: DatabaseId,
@@ -623,6 +624,13 @@ impl DatabasesAdmin {
     ) -> BoxFuture<'a, Result<Arc<DatabaseRecord>>> {
         Box::pin(async move {
             let record = self.catalog.update(uuid, change).await?;
+            self.wait_in_effect().await.map(|()| record)
+        })
+    }
+
+    /// Waits briefly until all reachable nodes and the archive have the current catalog.
+    fn wait_in_effect(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
             let names: Vec<String> = self.nodes.list().0.keys().cloned().collect();
             let mut stale = self.announce(names.clone()).await;
             if !stale.is_empty() {
@@ -644,7 +652,7 @@ impl DatabasesAdmin {
             {
                 archive_now(&self.nodes, &self.table, key, &names).await;
             }
-            Ok(record)
+            Ok(())
         })
     }
 }

@@ -227,7 +227,7 @@ impl Seeds {
             }
             if let Some((file, _)) = salvaged {
                 // A replica that was lost before it had the tables knows of no database.
-                findings.copied = read_file(file).await.unwrap_or_default();
+                (findings.copied, findings.rotations) = read_file(file).await.unwrap_or_default();
             }
             findings.archived = self.adopter.archived(tables, has_kept_nodes).await?;
         } else if self.default.config().is_archived {

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
 use crate::catalog::store::CatalogStore;
-use crate::catalog::tables::{Tables, read_file};
+use crate::catalog::tables::{Rotation, Tables, read_file};
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::{Directory, Scratch};
 use crate::operations::Operations;
@@ -27,6 +27,8 @@ use transport::GroupId;
 pub(crate) struct Findings {
     /// The records of another copy of the catalog.
     pub(crate) copied: Vec<DatabaseRecord>,
+    /// The rotations of the signing key in that copy.
+    pub(crate) rotations: Vec<Rotation>,
     /// The records beside the replicas of the members.
     pub(crate) held: Vec<DatabaseRecord>,
     /// New records for the archived databases that the catalog lacks.
@@ -214,7 +216,7 @@ impl Adopter {
                 .download_earlier_catalog(group, path.clone())
                 .await?
         {
-            findings.copied = read_file(path).await?;
+            (findings.copied, findings.rotations) = read_file(path).await?;
         }
         findings.archived = self.archived(tables, true).await?;
         Ok(findings)
@@ -279,6 +281,7 @@ pub(crate) async fn merge(
     version: i64,
     findings: Findings,
 ) -> Result<Vec<String>> {
+    tables.repeat_rotation(&findings.rotations).await?;
     let stored = tables.records().await?;
     let mut changed: Vec<DatabaseRecord> =
         combine(&stored, version, findings).into_values().collect();
@@ -321,6 +324,7 @@ fn combine(
         copied,
         held,
         archived,
+        ..
     } = findings;
     let copied = copied.into_iter().map(|record| (record, false));
     let mut others: Vec<_> = copied

@@ -201,7 +201,7 @@ fn existing_cluster_joins_or_restores_but_never_starts_empty() {
 }
 
 /// The first status other than 503 of a query with this token.
-fn status_with(cluster: &mut ProcessCluster, token: &str) -> u16 {
+pub(super) fn status_with(cluster: &mut ProcessCluster, token: &str) -> u16 {
     let address = format!("token:{token}@{}", at(cluster.address(0), "acme"));
     cluster.wait("a response", |_| {
         match client().get(&address, "/db/query?q=SELECT+1") {

@@ -166,6 +166,28 @@ fn stale_catalog_is_completed_when_the_store_returns() {
     fixture::wait_healthy(&mut cluster);
 }
 
+#[test]
+fn stale_catalog_repeats_a_rotation_of_the_signing_key() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(3, &[]);
+    create_archived(&archive, &mut cluster, "acme", 1);
+    databases::wait_settled(&mut cluster);
+    let old = token(cluster.address(0), "acme");
+    cluster.stop(0);
+    cluster.wait("the rotation", |it| {
+        printed(&run(&["token", "rotate", "-yes", "-host", it.address(1)]))
+    });
+    let new = token(cluster.address(1), "acme");
+    archive.toggle_outage_of_databases();
+    restart_alone(&mut cluster);
+    recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
+    archive.toggle_outage_of_databases();
+    cluster.wait_log(0, "merged the archived catalog");
+    recover(&cluster, &["-all"]).unwrap();
+    let statuses = [old, new].map(|it| super::mistakes::status_with(&mut cluster, &it));
+    assert_eq!(statuses, [401, 200]);
+}
+
 fn wait_revocation_saved(cluster: &mut ProcessCluster) {
     let file = replica_dir(cluster, 1, &record(cluster.address(1), "acme")).join("record");
     cluster.wait("the revocation to be saved", |_| {
