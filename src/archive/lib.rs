@@ -12,11 +12,11 @@
 //!
 //! Numbers have 16 hexadecimal digits. Page files use Litestream's format and layout, so on S3
 //! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`Catalog`]: a
-//! [`Record`] for each timeline, [`Tag`]s, [`Mark`]s, and optionally a [`ClusterName`]. Each
+//! [`Record`] for each timeline, [`Tag`]s, [`Mark`]s, the [`Origin`], and any [`ClusterName`]. Each
 //! [named database](Store::database) has the same layout under `databases/<ID>/`.
 //!
 //! Invariants:
-//! * Objects are never overwritten, except empty ones, labels, and the cluster name by an operator.
+//! * Objects are never overwritten, except empty ones, labels, the origin and the cluster name.
 //! * The key of a log object depends only on its predecessor, and the object is created
 //!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
 //! * A writer stores an anchor or page file only for an index up to which the timeline's log equals
@@ -40,6 +40,7 @@ mod mark;
 mod multipart;
 mod name;
 mod objects;
+mod origin;
 mod page_file;
 mod page_set;
 mod providers;
@@ -69,6 +70,7 @@ pub use encryption::ArchiveKey;
 pub use error::Error;
 pub use mark::Mark;
 pub use name::{Folder, Name, TimelineId};
+pub use origin::Origin;
 pub use page_file::PageFile;
 pub use page_set::PageSet;
 pub use restore::{Restored, check_leftovers, restore};

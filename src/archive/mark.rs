@@ -25,7 +25,7 @@ pub enum Mark {
     Lost(u64),
     /// The leader of this database, or of every named one, must compare it with its archive.
     Review(u64, Option<String>),
-    /// The archive has a new cluster name, under which no cluster has run yet. It may be a copy.
+    /// The archive has a new name or URL, under which no cluster has run yet. It may be a copy.
     Renamed,
     /// An operator has selected a timeline, whose cluster must now select its named databases.
     Selected(u64),

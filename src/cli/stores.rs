@@ -116,7 +116,7 @@ impl Stores {
         });
         let restore = self
             .restore
-            .map(|from| ops::restore(database, from, self.restore_name));
+            .map(|from| ops::restore(database, from, self.restore_name, self.replaces_original));
         (archiver, backup.into_iter().chain(restore).collect())
     }
 }

@@ -5,7 +5,9 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{BackupStore, Catalog, ClusterName, SourceFile, Store, Tag, TagKind, Target};
+use archive::{
+    BackupStore, Catalog, ClusterName, Mark, Origin, SourceFile, Store, Tag, TagKind, Target,
+};
 use host::DatabaseId;
 use tokio::runtime::Handle;
 use wal::{CatalogLocation, ClusterId, Settings};
@@ -46,6 +48,8 @@ enum AutoRestoreError {
          that the volumes are mounted"
     )]
     EmptyArchive,
+    #[error("the archived cluster required a login, but -auth is missing")]
+    MissingAuth,
 }
 
 /// Marks a data directory as awaiting a restore, so that a restart resumes it. Call this before the
@@ -66,6 +70,7 @@ pub fn restore(
     database: &Database,
     source: RestoreSource,
     name: Option<ClusterName>,
+    replaces_original: bool,
 ) -> BackgroundThread {
     let pending = Problem::warning(
         "the node serves no data until the leader has completed -auto-restore",
@@ -76,6 +81,7 @@ pub fn restore(
         database: database.clone(),
         source,
         name,
+        replaces_original,
         runtime: Handle::current(),
     };
     BackgroundThread::start("auto-restore", move |stop_signal| task.run(stop_signal))
@@ -85,6 +91,7 @@ struct Task {
     database: Database,
     source: RestoreSource,
     name: Option<ClusterName>,
+    replaces_original: bool,
     runtime: Handle,
 }
 
@@ -107,6 +114,7 @@ impl Task {
             };
             let remedy = match error {
                 AutoRestoreError::Archive(archive::Error::OtherCluster { .. }) => NAME_REMEDY,
+                AutoRestoreError::MissingAuth => AUTH_REMEDY,
                 _ => REMEDY,
             };
             let problem = Problem::critical(format!("-auto-restore failed: {error}"), remedy);
@@ -137,6 +145,9 @@ impl Task {
                 None => (self.copy(store.get()?, &watchdog)?, None),
             },
             RestoreSource::Archive(store) => {
+                if self.replaces_original {
+                    self.check_auth(Origin::of(store)?.as_ref())?;
+                }
                 self.download(&Catalog::load(&store.cached())?, &watchdog)?
             }
             RestoreSource::OwnArchive(store) => {
@@ -150,9 +161,7 @@ impl Task {
                     drop(watchdog);
                     return self.load(empty, None);
                 }
-                if let Some(name) = &self.name {
-                    store.mark_if_renamed(name)?;
-                }
+                self.take_over(store)?;
                 let downloaded = self.download(&catalog, &watchdog)?;
                 self.record_branch_point(&catalog)?;
                 downloaded
@@ -171,6 +180,29 @@ impl Task {
             .enabled_index
             .is_some();
         tracing::info!(foreign_keys, change_capture, "the database is restored");
+        Ok(())
+    }
+
+    /// Checks that this cluster may continue an archive, and marks one that may be a copy.
+    fn take_over(&self, store: &Store) -> Result<(), AutoRestoreError> {
+        let origin = Origin::of(store)?;
+        self.check_auth(origin.as_ref())?;
+        if origin.is_some_and(|origin| origin.is_copied_to(store))
+            && !store.database_ids()?.is_empty()
+        {
+            Mark::Renamed.create(store)?;
+        } else if let Some(name) = &self.name {
+            store.mark_if_renamed(name)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the successor of a cluster with users from serving anyone by mistake.
+    fn check_auth(&self, origin: Option<&Origin>) -> Result<(), AutoRestoreError> {
+        let is_decided = self.database.requires_login() || self.database.config().is_auth_off;
+        if !is_decided && origin.is_some_and(|origin| origin.requires_login) {
+            return Err(AutoRestoreError::MissingAuth);
+        }
         Ok(())
     }
 
@@ -291,6 +323,8 @@ const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
                       Alternatively, load another state with `wallaby restore`, or \
                       start empty, without -auto-restore and -cluster-exists.";
+const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `-auth off` to give \
+                           every client full access.";
 const NAME_REMEDY: &str = "To recover that cluster, restart with its -cluster-name. To make a copy \
                            of it, set -auto-restore-name to that name, and use another -archive \
                            and -auto-backup than the original.";

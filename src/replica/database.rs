@@ -148,6 +148,12 @@ impl Database {
         &self.slot.options
     }
 
+    /// Whether this node has a users file.
+    #[must_use]
+    pub fn requires_login(&self) -> bool {
+        self.slot.resources.authorizer.has_credential_store()
+    }
+
     /// Subscribes to the reason why the database has failed permanently. A failure that reopening
     /// the replica cures does not set it.
     #[must_use]

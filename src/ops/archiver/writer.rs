@@ -40,6 +40,8 @@ pub(super) struct Writer {
     pages: PageUploads,
     /// Whether the keys must still be compared with those of the node's last run.
     must_follow_keys: bool,
+    /// Whether this session has recorded the archive's origin, and has seen no conflict since.
+    is_origin: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
     announced_us: Option<u64>,
 }
@@ -51,6 +53,7 @@ impl Writer {
         Self {
             must_follow_keys: context.store.is_default(),
             context,
+            is_origin: false,
             is_leading: false,
             has_conflict: false,
             catalog: None,
@@ -188,6 +191,7 @@ impl Writer {
                 if !session.is_restorable() {
                     context.distrust();
                 }
+                self.is_origin = false;
                 self.pages.is_orphaned = true;
                 self.leader_probes.reset();
                 self.follower_probes.reset();
@@ -203,11 +207,11 @@ impl Writer {
             let has_cluster_name = context.check_name()?;
             probe(context, catalog, session)?;
             let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
-            // An archive with data is named only by the cluster whose data a restore would return.
-            if !has_cluster_name && problem.is_none() {
-                context.claim_name()?;
-            }
             self.has_conflict = problem.is_some();
+            if !self.has_conflict {
+                claim(context, has_cluster_name, self.is_origin)?;
+            }
+            self.is_origin = !self.has_conflict;
             let requested = catalog.choose(Some(id))?.tagged(TagKind::SnapshotRequest);
             let has_work = requested >= session.snapshot
                 || catalog.marks().iter().any(|mark| *mark != Mark::Verified);
@@ -329,6 +333,17 @@ impl Writer {
             .archiving()
             .update_archive_status(|status| status.failure = failure);
     }
+}
+
+/// Describes this cluster in the archive. Only the one whose data a restore would return does so.
+fn claim(context: &Context, has_cluster_name: bool, is_origin: bool) -> Result<(), archive::Error> {
+    if !has_cluster_name {
+        context.claim_name()?;
+    }
+    if !is_origin && context.store.is_default() {
+        archive::Origin::record(&context.store, context.database.requires_login())?;
+    }
+    Ok(())
 }
 
 /// Looks at the whole archive before a named database writes, unless that merely resumes. A new

@@ -248,10 +248,17 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
     cluster.stop(0);
     wal_tests::third_party::copy(&archive.path("archive"), &synced.path("archive"));
     start(&mut cluster);
-    assert_eq!(
-        status_with(&mut synced.start(1, &["-cluster-name=staging"]), &new),
-        401
-    );
+    let mut copy = synced.start(1, &[]);
+    assert_eq!(status_with(&mut copy, &new), 401);
+    let of_copy = token(copy.address(0), "acme");
+    wait_catalog(&synced, &mut copy, &[], "other");
+    copy.wait("the mark to be removed", |_| {
+        let mark = synced.path("archive/timelines/renamed.mark");
+        (!mark.exists()).then_some(()).ok_or_else(String::new)
+    });
+    copy.stop(0);
+    let mut renamed = synced.start(1, &["-cluster-name=staging"]);
+    assert_eq!(status_with(&mut renamed, &of_copy), 401);
 
     command(&cluster, &["token", "rotate", "-grace=1s", "-yes"]);
     // The period is rounded up to the next second.
@@ -423,6 +430,23 @@ fn nodes_must_agree_on_users_and_settings() {
     set_flag(&mut cluster, 2, "-auth", Some("off"));
     cluster.start_node(2);
     cluster.wait_problem(0, "flags", &["node3 has no -auth"]);
+}
+
+#[test]
+fn restored_cluster_needs_the_users_of_the_original() {
+    let archive = Archive::new();
+    let users = archive.path("users");
+    fs::write(&users, r#"[{"username": "*", "perms": ["all"]}]"#).unwrap();
+    let mut cluster = archive.prepare(1, &[]);
+    set_flag(&mut cluster, 0, "-auth", users.to_str());
+    start(&mut cluster);
+    archive.extend(&mut cluster, 1);
+    wipe_all(&mut cluster);
+    set_flag(&mut cluster, 0, "-auth", None);
+    cluster.start_node(0);
+    fixture::wait_problem(&mut cluster, "auto_restore", "-auth is missing");
+    restart_with(&mut cluster, 0, "-auth", Some("off"));
+    expect_rows(&mut cluster, "default", &[1]);
 }
 
 #[test]
