@@ -63,6 +63,34 @@ impl Store {
         self.list_children(&self.prefix.clone().join(FOLDER))
     }
 
+    /// The IDs of the databases that belong to another cluster than the selected one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the listing fails.
+    pub fn rejected_ids(&self) -> Result<Vec<String>, Error> {
+        self.list_children(&self.shared_path(REJECTED))
+    }
+
+    /// Replaces the [rejected IDs](Self::rejected_ids). The data of those databases stays.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if a request fails.
+    pub fn set_rejected_ids(&self, ids: &[String]) -> Result<(), Error> {
+        let path = |id: &String| self.shared_path(REJECTED).join(id.as_str());
+        for id in ids {
+            self.replace_at(&path(id), Vec::new())?;
+        }
+        let old = self.rejected_ids()?;
+        self.remove_at(
+            old.iter()
+                .filter(|id| !ids.contains(id))
+                .map(path)
+                .collect(),
+        )
+    }
+
     /// Finds a database by its label, which takes one request for each database of the archive.
     /// A handle that already refers to a named database is returned as it is.
     ///
@@ -94,6 +122,13 @@ impl Store {
                 Ok(Some(label)) if label == name => found.push(self.database(id)),
                 Ok(_) => {}
                 Err(defect) => failure = defect,
+            }
+        }
+        if found.len() > 1 {
+            let rejected = self.rejected_ids()?;
+            let is_own = |store: &Self| rejected.iter().all(|id| id != store.database_id());
+            if found.iter().any(is_own) {
+                found.retain(is_own);
             }
         }
         if found.len() > 1 {
@@ -163,6 +198,8 @@ impl Store {
 }
 
 const FOLDER: &str = "databases";
+/// The folder in the catalog with an empty object for each rejected ID.
+const REJECTED: &str = "rejected";
 const LABEL_START: &str = "database ";
 /// Labels are tiny, so latency dominates.
 const DOWNLOADS_MAX: usize = 32;

@@ -130,7 +130,11 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
         let catalog_store = store.database(CATALOG_ID);
         select_group(&catalog_store, Some(catalog.group.0))?;
         let query = "SELECT uuid, record -> 'group' FROM databases";
-        let groups = query_catalog(&catalog_store, None, query)?;
+        let groups = query_catalog(&catalog_store, None, None, query)?;
+        let mut rejected = store.rejected_ids()?;
+        rejected.extend(databases_of_rivals(&catalog_store)?);
+        rejected.retain(|id| !groups.contains_key(id));
+        store.set_rejected_ids(&rejected)?;
         outcomes.cover_named(&store, None, |outcomes, all| {
             outcomes.run(&all, |named, _| {
                 let group = groups.get(named.store.database_id());
@@ -142,6 +146,22 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
     outcomes.finish()
 }
 
+/// The IDs in those catalogs that the selected one does not continue. A restore would otherwise
+/// adopt them, as it does with a database that was created just before a disaster.
+fn databases_of_rivals(store: &Store) -> Result<Vec<String>, ClientError> {
+    let timelines = Catalog::load(store)?;
+    let selected = timelines.choose(None)?;
+    let mut ids = Vec::new();
+    for rival in timelines.timelines() {
+        let is_readable = rival.head.is_some_and(|head| head.intact().is_some());
+        if is_readable && !timelines.contains(selected, rival) && rival.had_snapshot()? {
+            let query = "SELECT uuid, NULL FROM databases";
+            ids.extend(query_catalog(store, Some(rival.id()), None, query)?.into_keys());
+        }
+    }
+    Ok(ids)
+}
+
 fn writer(timeline: &Timeline) -> Option<u128> {
     Some(timeline.head?.state?.cluster.0)
 }
@@ -149,10 +169,16 @@ fn writer(timeline: &Timeline) -> Option<u128> {
 /// Whether a rival runs on a copy of the volumes. It then has the same groups, and only the
 /// selected cluster can tell which commits are its own.
 fn has_copied_volume(timelines: &Catalog, selected: &Timeline) -> bool {
-    let mut rivals = timelines
-        .tips()
+    let mut marks = timelines.marks().iter();
+    // An earlier selection has hidden the rival, even if no cluster has completed it.
+    let candidates = if marks.any(|mark| matches!(mark, Mark::Selected(_))) {
+        timelines.timelines().collect()
+    } else {
+        timelines.tips()
+    };
+    let mut rivals = candidates
         .into_iter()
-        .filter(|tip| !timelines.contains(selected, tip));
+        .filter(|other| !timelines.contains(selected, other));
     rivals.any(|rival| {
         let reason = rival.record.as_ref().map(|record| record.reason);
         writer(rival) == writer(selected) || reason == Some(archive::Reason::Recovery)

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use archive::{Catalog, Store, Target};
+use archive::{Catalog, Store, Target, TimelineId};
 use serde_json::{Value, json};
 
 use crate::archive_flags::{scratch_dir, with_spinner};
@@ -217,6 +217,8 @@ fn named_ids(root: &Store) -> Result<Option<Vec<String>>, archive::Error> {
     // A directory can hold stray files.
     ids.retain(|id| id.len() == CATALOG_ID.len());
     if !ids.is_empty() {
+        let rejected = root.rejected_ids()?;
+        ids.retain(|id| !rejected.contains(id));
         return Ok(Some(ids));
     }
     let state = Catalog::load(root)?
@@ -235,6 +237,7 @@ fn read_catalog(
 ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
     query_catalog(
         store,
+        None,
         scratch,
         "SELECT uuid,
              iif(record ->> 'is_purged', NULL, ifnull(name, record ->> 'name' || ' (deleted)'))
@@ -248,6 +251,7 @@ fn read_catalog(
 /// Runs a query for IDs and values on the newest state of the archived catalog.
 pub(crate) fn query_catalog(
     store: &Store,
+    timeline: Option<TimelineId>,
     scratch: Option<&Path>,
     sql: &str,
 ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
@@ -255,7 +259,7 @@ pub(crate) fn query_catalog(
     let file = directory.path().join("catalog.db");
     archive::restore(
         &Catalog::load(&store.cached())?,
-        None,
+        timeline,
         Target::Newest,
         &file,
         &mut |_| {},

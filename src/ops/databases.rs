@@ -268,7 +268,7 @@ impl Operations for DatabaseOperations {
     fn remove(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>> {
         let root = self.root();
         Box::pin(self.run(&self.limits.audits, move |archives| {
-            root.as_ref().map_or(Ok(()), Root::check_authority)?;
+            root.as_ref().map_or(Ok(()), Root::check_may_delete)?;
             archives.remove(uuid)
         }))
     }

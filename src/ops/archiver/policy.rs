@@ -42,7 +42,7 @@ impl Root {
 
     /// Fails if the key is wrong, or if an operator has selected another cluster, whose sleeping
     /// databases would not notice what this one writes or deletes. Blocks.
-    pub(crate) fn check_authority(&self) -> Result<(), archive::Error> {
+    pub(super) fn check_authority(&self) -> Result<archive::Catalog, archive::Error> {
         let catalog = archive::Catalog::load(&self.store)?;
         let id = self
             .default
@@ -55,7 +55,15 @@ impl Root {
             let reason = "another cluster was selected; give this one its own -archive URL";
             return Err(archive::Error::OutOfReach(reason.to_owned()));
         }
-        Ok(())
+        Ok(catalog)
+    }
+
+    /// Also fails while two clusters compete for the archive, because either may be the clone.
+    pub(crate) fn check_may_delete(&self) -> Result<(), archive::Error> {
+        match self.check_authority()?.choose(None) {
+            Err(error @ archive::Error::Ambiguous(_)) => Err(error),
+            _ => Ok(()),
+        }
     }
 }
 

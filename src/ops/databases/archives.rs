@@ -1,6 +1,5 @@
 //! Finds and downloads named databases in the archives of `-archive` and `-auto-restore`. Blocks.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use archive::{
@@ -179,19 +178,14 @@ impl Archives {
             || archive::Mark::Renamed.exists(&own)?)
     }
 
-    fn own_ids(&self) -> Result<BTreeSet<String>, Error> {
-        let ids = self.own()?.map(|store| store.database_ids()).transpose()?;
-        Ok(ids.into_iter().flatten().collect())
-    }
-
     /// The databases of the archive from which the catalog is restored. A copy that recovers its
     /// catalog later must not acquire what the original has created meanwhile.
     pub(super) fn list(&self) -> Result<Vec<DatabaseId>, Error> {
-        let mut ids = self.own_ids()?;
+        let mut ids = self.own()?.as_ref().map_or(Ok(Vec::new()), accepted_ids)?;
         if ids.iter().all(|id| *id == DatabaseId::CATALOG.to_string())
             && let Some(source) = self.source()?
         {
-            ids.extend(source.database_ids()?);
+            ids.extend(accepted_ids(&source)?);
         }
         let uuids = ids.iter().filter_map(|id| id.parse().ok());
         Ok(uuids.filter(|uuid| *uuid != DatabaseId::CATALOG).collect())
@@ -240,6 +234,14 @@ impl Archives {
         let store = Store::open(&source.address)?.with_key(key);
         with_name(store, source.cluster_name.as_ref()).map(Some)
     }
+}
+
+fn accepted_ids(store: &Store) -> Result<Vec<String>, Error> {
+    let rejected = store.rejected_ids()?;
+    let mut ids = store.database_ids()?;
+    ids.retain(|id| !rejected.contains(id));
+    ids.sort_unstable();
+    Ok(ids)
 }
 
 fn with_name(store: Store, name: Option<&ClusterName>) -> Result<Store, Error> {

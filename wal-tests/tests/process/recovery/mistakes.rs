@@ -289,6 +289,8 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 
     archive.extend(&mut clone, 1);
     insert(&mut clone, "acme", 9);
     archive.wait_rows(&mut clone, &["-database", "acme"], &[1, 9]);
+    create_archived(archive, &mut clone, "stray", 9);
+    wait_catalog(archive, &mut clone, &[], "strayer");
     clone.stop(0);
     start(&mut cluster);
     let select = remedy(&mut cluster, "If this cluster has the right data");
@@ -304,6 +306,8 @@ fn selection_takes_the_tenants_back_from_a_restored_clone_without_a_cluster() {
     wipe_all(&mut cluster);
     start(&mut cluster);
     expect_rows(&mut cluster, "acme", &[1]);
+    assert!(!command(&cluster, &["database", "list"]).contains("stray"));
+    create_archived(&archive, &mut cluster, "stray", 1);
     fixture::wait_healthy(&mut cluster);
 }
 
@@ -311,7 +315,14 @@ fn selection_takes_the_tenants_back_from_a_restored_clone_without_a_cluster() {
 fn selection_takes_the_tenants_back_from_a_copied_volume() {
     let archive = Archive::new();
     let ([mut cluster, mut clone], select) = run_stray_clone(&archive, true);
-    printed(&run(&Vec::from_iter(select.split(' ').skip(1)))).unwrap();
+    let select = Vec::from_iter(select.split(' ').skip(1));
+    cluster.stop(0);
+    for _ in 0..2 {
+        let error = printed(&run(&[&select[..], &["-wait=0"]].concat())).unwrap_err();
+        assert_contains(&error, "Start the selected cluster");
+    }
+    start(&mut cluster);
+    printed(&run(&select)).unwrap();
     assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1]);
     fixture::wait_healthy(&mut cluster);
 
@@ -323,6 +334,20 @@ fn selection_takes_the_tenants_back_from_a_copied_volume() {
     for (name, rows) in [("acme", &[1][..]), ("marker", &[])] {
         assert_eq!(archive.restore(&["-database", name]).unwrap().0, rows);
     }
+}
+
+#[test]
+fn purge_leaves_a_disputed_archive_alone() {
+    let archive = Archive::new();
+    let ([mut cluster, mut clone], _) = run_stray_clone(&archive, false);
+    fixture::insert(&mut cluster, 2);
+    cluster.wait_problem(0, "archive_timeline", &["diverge"]);
+    start(&mut clone);
+    command(&clone, &["database", "delete", "acme", "-purge", "-yes"]);
+    // The purge continues in the background, and nothing announces that it has been put off.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let restored = archive.restore(&["-database=acme", "-timeline=1"]);
+    assert_eq!(restored.unwrap().0, [1]);
 }
 
 #[test]
