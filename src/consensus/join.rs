@@ -35,12 +35,15 @@ use crate::relocation::duplicate_message;
 use crate::search::ClusterSearch;
 use crate::{lost_quorum, split_brain};
 use raft_log::Role;
+use runtime::blocking::blocking;
 use runtime::bootstrap::DiscoveryResult;
 use runtime::call::{CallError, Rejection, call};
 use runtime::config::DatabaseConfig;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::timers::Timer;
+use store::data_dir::REJOINED;
+use store::identity::write_durably;
 use store::members::is_fully_joined;
 use transport::{Endpoint, Peer};
 
@@ -283,8 +286,11 @@ impl Joiner {
             Ok(JoinReply::Removed)
                 if attempts.may_join && self.consensus.contact().since_contact().is_none() =>
             {
+                let dir = self.options.data_dir.clone();
+                if let Err(error) = blocking(move || write_durably(&dir, REJOINED, &[])).await {
+                    return tracing::warn!(%error, "cannot rejoin the cluster yet");
+                }
                 attempts.was_removed = true;
-                self.membership.mark_rejoined();
                 tracing::warn!(
                     "this node was removed from the cluster; rejoining because -join is set"
                 );

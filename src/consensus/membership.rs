@@ -71,7 +71,6 @@ pub struct Membership {
     /// Set when the entry that makes this node a member is applied. Polling the membership could
     /// miss a short period between admission and removal.
     admitted_flag: Arc<AtomicBool>,
-    has_rejoined: AtomicBool,
 }
 
 /// What a node must do after [`Membership::find_or_bootstrap`].
@@ -102,7 +101,6 @@ impl Membership {
             bootstrap_peers: Mutex::default(),
             assigned,
             admitted_flag: Arc::default(),
-            has_rejoined: AtomicBool::new(false),
         })
     }
 
@@ -114,15 +112,6 @@ impl Membership {
     /// Returns whether this node has become a full member since the process started.
     pub(crate) fn was_admitted(&self) -> bool {
         self.admitted_flag.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn mark_rejoined(&self) {
-        self.has_rejoined.store(true, Ordering::Release);
-    }
-
-    /// Whether this process has asked to join with the data of a removed member.
-    pub fn has_rejoined(&self) -> bool {
-        self.has_rejoined.load(Ordering::Acquire)
     }
 
     /// Replies to a greeting, without the state of the replica. Remembers a sender that wants to

@@ -84,6 +84,7 @@ pub use store::writer_thread::CheckpointError;
 /// Read-only access to the files of a data directory, for inspection tools. The directory may be in
 /// use by a running node.
 pub mod files {
+    pub use store::data_dir::REJOINED;
     pub use store::identity::{FILE as IDENTITY, Identity};
     pub use store::manifest::{Manifest, ManifestError};
     pub use store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};

@@ -177,6 +177,9 @@ pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
     used.map_err(Error::io(format!("inspect {}", path.display())))
 }
 
+/// The file that says that a removed node has joined again, until it has asked for the repair of
+/// its named replicas.
+pub const REJOINED: &str = "rejoined";
 const AUTH_ENABLED: &str = "auth-enabled";
 const RESCUED: &str = "rescued-";
 

@@ -34,8 +34,14 @@ pub(crate) async fn scan(
     loop {
         close_deleted(&table, &inventory, &directory).await;
         // A copy that still replays its log does not list every replica that this node needs.
-        let has_caught_up = is_confirmed || catch_up(&catalog, &default, nodes.own()).await;
-        let has_rejoined = default.group().has_rejoined();
+        let mut has_caught_up =
+            is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
+        let marker = default.config().data_dir.join(replica::files::REJOINED);
+        let rejoined = blocking(|| Some(marker).filter(|marker| marker.exists())).await;
+        if rejoined.is_some() {
+            is_confirmed = false;
+            has_caught_up = has_caught_up && request_repairs(&catalog, nodes.own()).await;
+        }
         // A replica is created before the catalog lists it, so the catalog is read first.
         let expected = catalog.select(|record| record.nodes.contains(nodes.own()));
         let keys: Vec<GroupKey> = expected.iter().filter_map(|record| record.key()).collect();
@@ -48,8 +54,11 @@ pub(crate) async fn scan(
             let mut found = find_unusable(&directory, &keys)?;
             if is_first {
                 directory.follow_archive(&archive, &keys)?;
-                if has_rejoined {
+                if let Some(marker) = rejoined {
                     directory.mark_all_dirty(&keys)?;
+                    if has_caught_up {
+                        std::fs::remove_file(marker)?;
+                    }
                 }
                 raft_ids.map_or(Ok(()), |ids| directory.follow_raft_ids(ids, &keys))?;
                 for key in directory.dirty()? {
@@ -90,14 +99,9 @@ pub(crate) async fn scan(
     }
 }
 
-/// Refreshes the copy of the catalog. A node that has rejoined also asks for a repair of each of
-/// its groups, which may have replaced its replica while it ran without its volume.
-async fn catch_up(catalog: &CatalogStore, default: &Database, own: &String) -> bool {
-    if timeout(REFRESH_TIMEOUT, catalog.refresh()).await != Ok(Ok(())) {
-        return false;
-    } else if !default.group().has_rejoined() {
-        return true;
-    }
+/// Asks for a repair of each group of a node that has rejoined. The groups may have replaced its
+/// replicas while it ran without its volume.
+async fn request_repairs(catalog: &CatalogStore, own: &String) -> bool {
     let repair = |record: &mut DatabaseRecord| {
         if record.target.is_empty() && record.source.is_none() && record.key().is_some() {
             record.target.clone_from(&record.nodes);

@@ -31,12 +31,6 @@ impl<'a> Group<'a> {
         self.slot.membership.raft_id()
     }
 
-    /// Whether this process has asked to join with the data of a removed member.
-    #[must_use]
-    pub fn has_rejoined(self) -> bool {
-        self.slot.membership.has_rejoined()
-    }
-
     /// The members, or none while the replica is not open. `reachable` is known only to a leader.
     #[must_use]
     pub fn members(self) -> Vec<MemberStatus> {

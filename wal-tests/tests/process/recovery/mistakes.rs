@@ -483,11 +483,17 @@ fn volume_that_returns_after_its_replacement_counts_only_when_repaired() {
     let dir = cluster.data_dir(2).to_owned();
     let other = dir.with_extension("other");
     fs::create_dir(&other).unwrap();
-    for _ in 0..2 {
+    for is_returning in [false, true] {
         wait_asleep(&mut cluster, &acme);
         cluster.stop(2);
         renameat_with(CWD, &dir, CWD, &other, RenameFlags::EXCHANGE).unwrap();
         cluster.start_node(2);
+        if is_returning {
+            cluster.wait_log(2, "rejoining");
+            cluster.wait_ready(2);
+            cluster.kill(2);
+            cluster.start_node(2);
+        }
         command(&cluster, &["status", "-wait-seconds=50"]);
     }
     cluster.kill(1);
