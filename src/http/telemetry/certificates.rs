@@ -86,3 +86,28 @@ pub(crate) fn register(registry: &mut Registry, server: &Server) {
     let help = "Unix time at which the certificate that a flag names expires";
     registry.register("certificate_expiry_timestamp_seconds", help, times);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_follows_the_share_of_the_life() {
+        const DAY: i64 = 24 * 60 * 60;
+        for (life_days, age_days, warns) in [
+            (7, 0, false),
+            (7, 5, false),
+            (7, 6, true),
+            (365, 350, false),
+            (365, 352, true),
+        ] {
+            let file = Validity {
+                flag: "http-cert",
+                not_before: 0,
+                not_after: life_days * DAY,
+                is_enforced: true,
+            };
+            assert_eq!(problem(&file, "Clients", age_days * DAY).is_some(), warns);
+        }
+    }
+}

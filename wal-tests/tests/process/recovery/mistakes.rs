@@ -411,6 +411,39 @@ fn archive_on_separate_disks_is_reported_without_named_databases() {
     start_on(&mut cluster, 1, "other");
     cluster.wait_problem(0, "archive_config", &["shared file system"]);
     assert_contains(&fixture::status(&cluster).unwrap_err(), "Recoverable: no");
+
+    // Copying the directory does not share it either.
+    let mut disks = ["one", "other"].map(|disk| archive.path(disk));
+    disks.sort_by_key(|disk| disk.join("wallaby").exists());
+    kill_all(&mut cluster);
+    fs::remove_dir_all(&disks[0]).unwrap();
+    wal_tests::third_party::copy(&disks[1], &disks[0]);
+    start_on(&mut cluster, 0, "one");
+    cluster.wait("the node to listen", fixture::problems);
+    start_on(&mut cluster, 1, "other");
+    fixture::insert(&mut cluster, 1);
+    cluster.wait_problem(
+        0,
+        "archive",
+        &["lacks commits that the leader has archived"],
+    );
+}
+
+#[test]
+fn log_objects_that_a_cleanup_deletes_are_uploaded_again() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[SLEEPY, "-archive-pages-int=1s"]);
+    archive.extend(&mut cluster, 1);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    insert(&mut cluster, "acme", 2);
+    wait_asleep(&mut cluster, &acme);
+    for object in archive.objects("") {
+        if object.extension().is_some_and(|suffix| suffix == "log") {
+            fs::remove_file(object).unwrap();
+        }
+    }
+    archive.wait_rows(&mut cluster, &[], &[1]);
+    archive.wait_rows(&mut cluster, &["-database", "acme"], &[1, 2]);
 }
 
 #[test]
