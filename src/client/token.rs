@@ -45,6 +45,10 @@ enum Action {
         /// Timeout of the requests of libSQL clients (default: -libsql-timeout of the nodes).
         #[arg(long, value_name = "DURATION")]
         libsql_timeout: Option<String>,
+        /// Run the transactions of libSQL clients as BEGIN CONCURRENT. The application must retry
+        /// those that fail with a conflict.
+        #[arg(long)]
+        libsql_concurrent: bool,
     },
     /// Replace the signing key, which ends the tokens of all databases.
     Rotate {
@@ -77,6 +81,7 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             libsql_level: level,
             libsql_foreign_keys,
             libsql_timeout,
+            libsql_concurrent,
         } => {
             let access = if *read_only {
                 "read-only"
@@ -89,6 +94,7 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             );
             operation
                 .extend(libsql_foreign_keys.map(|is_on| format!("&libsql_foreign_keys={is_on}")));
+            operation.extend(libsql_concurrent.then_some("&libsql_concurrent=true"));
             let timeout = libsql_timeout.as_deref().map(percent_encode);
             operation.extend(timeout.map(|timeout| format!("&libsql_timeout={timeout}")));
             let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;

@@ -126,10 +126,11 @@ fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
     let texts = statements.iter().map(|statement| {
         let [database, sql] =
             ["database", "sql"].map(|field| statement[field].as_str().unwrap_or(""));
+        let remarks = remarks(statement).concat();
         if shows_database {
-            format!("{database}: {sql}")
+            format!("{database}: {sql}{remarks}")
         } else {
-            sql.to_owned()
+            format!("{sql}{remarks}")
         }
     });
     let texts = std::iter::once("STATEMENT".to_owned()).chain(texts);
@@ -144,6 +145,15 @@ fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
                 _ => vec![numbers.to_owned(), fit(&format!("  {text}"), width)],
             });
     lines.collect()
+}
+
+/// What the statement has cost concurrent transactions. Few statements have any of these counts.
+fn remarks(statement: &Value) -> Vec<String> {
+    let conflicts = statement["conflicts"].as_u64().filter(|count| *count > 0);
+    let conflicts = conflicts.map(|count| format!(" [conflicts: {count}]"));
+    let fallbacks = statement["fallbacks"].as_object().into_iter().flatten();
+    let fallbacks = fallbacks.map(|(reason, count)| format!(" [locked for {reason}: {count}]"));
+    conflicts.into_iter().chain(fallbacks).collect()
 }
 
 /// Omits the middle of a long statement, because its table and conditions are at the end.

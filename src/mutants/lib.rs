@@ -97,6 +97,12 @@ pub enum Bug {
     StaleTransactionResumed,
     /// A resent COMMIT is reported as rolled back without consulting the reply cache.
     CommitRetryNotResolved,
+    /// The replay of a concurrent transaction ignores how many rows a statement has changed.
+    RowCountNotCompared,
+    /// A COMMIT that meets a conflict leaves no entry in the reply cache.
+    ConflictNotStored,
+    /// A concurrent transaction runs although the reply cache may have forgotten its commit.
+    ExpiredTransactionRuns,
     /// A rollback to a savepoint keeps the row changes that were captured since the savepoint.
     RolledBackRowsPublished,
     /// The change feed delivers the row changes of a delta that the fence rejected.
@@ -137,7 +143,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 54] = [
+    pub const ALL: [Self; 57] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -174,6 +180,9 @@ impl Bug {
         Self::AbortedTransactionContinues,
         Self::StaleTransactionResumed,
         Self::CommitRetryNotResolved,
+        Self::RowCountNotCompared,
+        Self::ConflictNotStored,
+        Self::ExpiredTransactionRuns,
         Self::RolledBackRowsPublished,
         Self::RejectedRowsDelivered,
         Self::FeedGapIgnored,
@@ -238,6 +247,9 @@ impl Bug {
             }
             Self::StaleTransactionResumed => ("cluster", "demoted_transaction_cannot_overwrite"),
             Self::CommitRetryNotResolved => ("cluster", "commit_retry_survives_failover"),
+            Self::RowCountNotCompared => ("cluster", "changed_results_are_conflicts"),
+            Self::ConflictNotStored => ("cluster", "conflict_is_final"),
+            Self::ExpiredTransactionRuns => ("cluster", "forgotten_commit_never_runs_again"),
             Self::RolledBackRowsPublished => ("cluster", "rolled_back_rows_are_not_delivered"),
             Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),
             Self::FeedGapIgnored => ("cluster", "purged_position_is_gone"),

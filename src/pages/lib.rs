@@ -102,5 +102,6 @@ pub use temporary_file::take_temporary_file_error;
 pub use tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant};
 pub use unreadable_schema::with_any_schema;
 pub use vfs::{
-    NAME as VFS, check_transaction, enable_verification, take_corruption, take_full_reason,
+    NAME as VFS, check_transaction, enable_verification, fix_time, take_corruption,
+    take_full_reason,
 };

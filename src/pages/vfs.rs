@@ -8,12 +8,14 @@
 
 #![allow(unsafe_code)]
 
+use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::mem::MaybeUninit;
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
 use std::slice;
 use std::sync::{Arc, OnceLock};
+use std::time::UNIX_EPOCH;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
@@ -95,12 +97,32 @@ fn register_once() -> c_int {
     ours.szOsFile += own_bytes;
     ours.pNext = ptr::null_mut();
     ours.zName = c"wallaby".as_ptr();
-    // All methods except xOpen are inherited and receive this object instead of their own. The only
+    // All other methods are inherited and receive this object instead of their own. The only
     // field that the Unix VFS reads from it is pAppData, which is copied.
     ours.xOpen = Some(open);
+    ours.xCurrentTimeInt64 = Some(current_time);
     BASE_VFS.get_or_init(|| BaseVfs(base));
     // SAFETY: the object is leaked, so it outlives its registration.
     unsafe { sqlite::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0) }
+}
+
+thread_local! {
+    static FIXED_TIME_MS: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// Makes SQL on this thread see a fixed Unix time or, with `None`, the clock again.
+pub fn fix_time(unix_ms: Option<u64>) {
+    FIXED_TIME_MS.set(unix_ms);
+}
+
+unsafe extern "C" fn current_time(_: *mut sqlite::sqlite3_vfs, julian_ms: *mut i64) -> c_int {
+    /// The start of 1970 is the Julian day 2,440,587.5.
+    const EPOCH_MS: i64 = 210_866_760_000_000;
+    let now_ms = || UNIX_EPOCH.elapsed().ok()?.as_millis().try_into().ok();
+    let unix_ms = FIXED_TIME_MS.get().or_else(now_ms).unwrap_or(0);
+    // SAFETY: SQLite passes a pointer to an integer of its own.
+    unsafe { julian_ms.write(EPOCH_MS.saturating_add_unsigned(unix_ms)) };
+    sqlite::SQLITE_OK
 }
 
 struct BaseVfs(NonNull<sqlite::sqlite3_vfs>);

@@ -27,6 +27,7 @@
 //! | `database` | the operations of clients and operators |
 //! | `decoders` | entry points for the fuzz targets |
 
+mod contention;
 mod database;
 #[doc(hidden)]
 pub mod decoders;

@@ -12,6 +12,7 @@ mod status;
 
 use std::sync::{Arc, OnceLock};
 
+use crate::contention::Contention;
 use crate::feed::Changes;
 use crate::forwarding::router::Router;
 use crate::genesis::Genesis;
@@ -44,6 +45,7 @@ pub(crate) struct Replica {
     pub(crate) settings_leader: Arc<SettingsLeader>,
     pub(crate) intended_size: Arc<IntendedSize>,
     pub(crate) transactions: Arc<TransactionService>,
+    pub(crate) contention: Contention,
     pub(crate) loads: Arc<Loads>,
     pub(crate) changes: Arc<Changes>,
     pub(crate) mounts: Arc<Mounts>,

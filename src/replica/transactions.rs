@@ -2,7 +2,7 @@
 //! read-only transaction.
 //!
 //! A transaction is linearized while it holds the write lock. The leader confirms its leadership
-//! with a quorum before BEGIN queues, so even a transaction that only reads and then rolls back has
+//! with a quorum before it queues, so even a transaction that only reads and then rolls back has
 //! seen every earlier commit. A transaction that writes is checked again by the fence.
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::forwarding::router::Router;
-use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
+use crate::forwarding::session::{Continuation, ReplayRequest, SessionOperation, SessionReply};
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
@@ -24,14 +24,18 @@ use runtime::disk_health::DiskHealth;
 use runtime::environment::Environment;
 use runtime::health::Health;
 use runtime::requests::{LeaderError, RequestError};
-use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use runtime::session::{TransactionHandle, TransactionId};
 use runtime::timers::Timer;
-use sql::{ErrorCode, HeldReader, ReadResult, Reply, Savepoints, Segment, StepError, Stop};
+use sql::{
+    ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment, StepError, Stop,
+};
+use store::applied_state::AppliedStateTracker;
 use store::hold_timer::HoldTimer;
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::transaction::{
-    Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, lost,
+    Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, ended_earlier, expired,
+    lost,
 };
 use store::transactions::Transactions;
 use store::watches::Watches;
@@ -65,6 +69,7 @@ pub(crate) struct TransactionService {
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
     health: Arc<Health>,
+    applied_state: Arc<AppliedStateTracker>,
     watches: Watches,
     writer_thread: Arc<WriterHandle>,
     reply_cache: Arc<ReplyCache>,
@@ -89,6 +94,7 @@ impl TransactionService {
             consensus: Arc::clone(consensus),
             options: Arc::clone(&env.options),
             health: Arc::clone(&env.health),
+            applied_state: Arc::clone(&store.applied_state),
             watches: store.watches.clone(),
             writer_thread: Arc::clone(&store.writer_thread),
             reply_cache: Arc::clone(&store.reply_cache),
@@ -113,7 +119,14 @@ impl TransactionService {
                 segment,
                 wait,
                 is_traced,
-            } => Box::pin(self.begin(id, owner, segment, wait.min(timeout), is_traced)).await,
+            } => {
+                self.check_writable(&segment).await?;
+                self.reads.confirmed().await?;
+                self.transactions.insert(id, owner, Location::Queued);
+                let handle = TransactionHandle::new(id, None, 0);
+                Box::pin(self.begin(handle, 1, segment, wait.min(timeout), is_traced)).await
+            }
+            SessionOperation::Replay(request) => Box::pin(self.replay(*request)).await,
             SessionOperation::Continue {
                 handle,
                 segment,
@@ -122,7 +135,8 @@ impl TransactionService {
                 is_traced,
             } => {
                 let wait = wait.min(timeout);
-                Box::pin(self.resume(handle, segment, continuation, wait, is_traced)).await
+                let next = handle.sequence.wrapping_add(1);
+                Box::pin(self.resume(handle, next, segment, continuation, wait, is_traced)).await
             }
             SessionOperation::Abort(id) => {
                 if let Ok(transaction) = self.transactions.find(id) {
@@ -139,24 +153,77 @@ impl TransactionService {
         }
     }
 
-    async fn begin(
-        &self,
-        id: TransactionId,
-        owner: TransactionOwner,
-        segment: Segment,
-        wait: Duration,
-        is_traced: bool,
-    ) -> Result<SessionReply, LeaderError> {
+    async fn check_writable(&self, segment: &Segment) -> Result<(), LeaderError> {
         if !segment.access.may_write {
             return Err(RequestError::NotPermitted("Execute".to_owned()).into());
         }
         self.restore.check_readable()?;
-        self.settings_leader.check_writable().await?;
-        self.reads.confirmed().await?;
-        self.transactions.insert(id, owner, Location::Queued);
-        let handle = TransactionHandle::new(id, None, 0);
+        self.settings_leader.check_writable().await
+    }
+
+    /// Runs a segment of a transaction that has not taken the lock: in a batch, or under the lock.
+    async fn replay(&self, request: ReplayRequest) -> Result<SessionReply, LeaderError> {
+        let ReplayRequest {
+            handle,
+            mut segment,
+            wait,
+            ..
+        } = request;
+        self.check_writable(&segment).await?;
+        let (mode, may_repeat_writes) = (request.replay.mode, request.replay.may_repeat_writes);
+        segment.replay = Some(Arc::new(request.replay));
+        match mode {
+            ReplayMode::Trial => {
+                let index = self.applied_state.positions().index();
+                let (reply, _) = self.writes.write(segment.into(), None, wait).await?;
+                Ok(SessionReply::new(reply, Some(index)))
+            }
+            ReplayMode::Commit(_) => {
+                // A request whose response was lost may have taken the lock.
+                if let Ok(transaction) = self.transactions.find(handle.id) {
+                    transaction.abort(ended_earlier());
+                }
+                let key = Some(handle.id.commit_key());
+                Ok(
+                    match self.writes.write(segment.into(), key, wait).await?.0 {
+                        // The transaction has committed under the lock, by way of another baton.
+                        reply if reply == Reply::default() => SessionReply::Committed,
+                        reply => reply.into(),
+                    },
+                )
+            }
+            ReplayMode::Lock(_) => {
+                let term = self.reads.confirmed().await?.term;
+                // An earlier leader may have reported that this request has not committed.
+                let is_late = term != request.term && may_repeat_writes && segment.may_commit();
+                if !is_late && matches!(self.transactions.find(handle.id), Err(None)) {
+                    self.transactions
+                        .insert(handle.id, request.owner, Location::Queued);
+                }
+                let next = request.next_sequence;
+                Box::pin(self.begin(handle, next, segment, wait, request.is_traced)).await
+            }
+        }
+    }
+
+    /// Runs the first segment of a transaction.
+    async fn begin(
+        &self,
+        handle: TransactionHandle,
+        next_sequence: u64,
+        segment: Segment,
+        wait: Duration,
+        is_traced: bool,
+    ) -> Result<SessionReply, LeaderError> {
         match self
-            .resume(handle, segment, Continuation::Run, wait, is_traced)
+            .resume(
+                handle,
+                next_sequence,
+                segment,
+                Continuation::Run,
+                wait,
+                is_traced,
+            )
             .await
         {
             // Nothing has committed and the client has seen no result, so the next leader can run
@@ -174,6 +241,7 @@ impl TransactionService {
     async fn resume(
         &self,
         handle: TransactionHandle,
+        next_sequence: u64,
         segment: Segment,
         continuation: Continuation,
         wait: Duration,
@@ -196,7 +264,7 @@ impl TransactionService {
             return Ok(SessionReply::Stale);
         }
         let is_fetch = continuation == Continuation::Fetch;
-        *sequence += u64::from(!is_fetch);
+        *sequence = if is_fetch { *sequence } else { next_sequence };
         if let Some(step) = segment.steps.last() {
             transaction.show(&step.statement.sql);
         }
@@ -311,7 +379,13 @@ impl TransactionService {
         ending: Option<Ending>,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
+        // A late duplicate of the first statement may have registered a committed transaction anew.
+        let is_decided = matches!(
+            self.reply_cache.lookup(handle.id.commit_key()),
+            CacheLookup::Hit(..)
+        );
         let is_committed = match ending {
+            Some(Ending::Aborted(_) | Ending::RolledBack) if is_decided => false,
             Some(Ending::Aborted(error)) => return Ok(SessionReply::Failed(error)),
             Some(Ending::RolledBack) => {
                 return Ok(SessionReply::Failed(lost("an earlier request ended it")));
@@ -331,17 +405,18 @@ impl TransactionService {
             CacheLookup::Hit(reply, _) if !mutants::is(Bug::CommitRetryNotResolved) => Some(reply),
             _ => None,
         };
+        let decision = lookup(handle.id.commit_key());
         Ok(
             if let Some(reply) = lookup(handle.id.results_key(handle.sequence, segment))
                 .and_then(Reply::into_progress)
             {
                 SessionReply::Replayed(reply)
-            } else if is_committed || lookup(handle.id.commit_key()).is_some() {
+            } else if is_committed || decision == Some(Reply::default()) {
                 SessionReply::Committed
+            } else if decision.is_some() {
+                SessionReply::Failed(ended_earlier())
             } else if segment.may_commit() && handle.age() > RESOLUTION_WINDOW {
-                let message = "the leader no longer knows this transaction; if an earlier COMMIT \
-                    got no response, check whether it took effect, and otherwise run it again";
-                SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, message))
+                SessionReply::Failed(expired("the leader no longer knows it", true))
             } else {
                 SessionReply::Failed(lost("the leader changed"))
             },

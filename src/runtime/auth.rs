@@ -161,6 +161,8 @@ pub struct SessionOptions {
     pub foreign_keys: Option<bool>,
     /// Replaces `-libsql-timeout`.
     pub timeout: Option<Duration>,
+    /// Whether BEGIN and BEGIN IMMEDIATE mean BEGIN CONCURRENT.
+    pub is_concurrent: bool,
 }
 
 /// The consistency level of a session's reads.

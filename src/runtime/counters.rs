@@ -212,6 +212,12 @@ counted! {
         TransactionTimeouts = ("transactions", "timeouts"),
         /// Idle transactions that had only read, and gave up the write lock to waiting writers.
         TransactionsDemoted = ("transactions", "demoted"),
+        /// Concurrent transactions that clients have begun at this node.
+        TransactionsConcurrent = ("transactions", "concurrent"),
+        /// Concurrent transactions that failed because another commit had changed their results.
+        TransactionConflicts = ("transactions", "conflicts"),
+        /// Concurrent transactions that took the write lock.
+        TransactionFallbacks = ("transactions", "fallbacks"),
         /// Execute requests forwarded to the leader.
         RemoteExecutions = ("proxy", "remote_executions"),
         /// Forwarded execute requests that failed.

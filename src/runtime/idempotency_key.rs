@@ -22,6 +22,12 @@ impl IdempotencyKey {
     /// hash.
     pub const ID_MIN: u128 = 16;
 
+    /// Every load records this key, whose index tells which transactions the load has ended.
+    pub const LAST_LOAD: Self = Self {
+        id: Self::ID_MIN,
+        content: 0,
+    };
+
     /// Creates the key for a write from the client's key `name` and the request's `content`. Each
     /// user has a separate namespace.
     #[must_use]

@@ -9,14 +9,14 @@ use crate::active_requests::RequestInfo;
 use crate::auth::Credentials;
 use crate::idempotency_key::IdempotencyKey;
 use crate::message;
-use sql::{ErrorCode, Segment, SessionState, Step};
+use sql::{ErrorCode, History, Segment, SessionState, Step};
 
 /// The state of one client connection between two requests.
 ///
 /// The client keeps this value, so a session without a transaction uses no server resources and can
 /// continue on any node. The caller must authenticate it with the session secret. Its encoding is a
 /// wire format, because a session can outlive an upgrade.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Session {
     /// The pragmas and counters of the session's connection.
     pub state: SessionState,
@@ -25,7 +25,7 @@ pub struct Session {
 }
 
 /// Whether a session is inside a transaction.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub enum TransactionState {
     /// Each statement commits by itself.
     #[default]
@@ -38,11 +38,32 @@ pub enum TransactionState {
     /// No transaction is open, and none can begin. The session has lost a temporary object, so a
     /// statement could change the permanent object of that name instead.
     Unusable,
+    /// A transaction is open, but no node holds anything for it. Needs cluster version 0.5.
+    Unlocked(Box<UnlockedTransaction>),
+}
+
+/// A transaction that has not taken the write lock.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct UnlockedTransaction {
+    /// Issued at BEGIN.
+    pub handle: TransactionHandle,
+    /// Otherwise its first statement takes the lock.
+    pub is_concurrent: bool,
+    /// The fingerprint of the Raft group, to which `term` and `open_at_index` refer.
+    pub group: Option<u64>,
+    /// The term at BEGIN.
+    pub term: u64,
+    /// No log entry up to this index has ended the transaction.
+    pub open_at_index: u64,
+    /// What it has run.
+    pub history: History,
+    /// Whether only the writer can replay the history.
+    pub has_written: bool,
 }
 
 impl TransactionState {
     /// Whether the client is outside a transaction.
-    pub const fn is_autocommit(self) -> bool {
+    pub const fn is_autocommit(&self) -> bool {
         matches!(self, Self::Autocommit | Self::Unusable)
     }
 }
@@ -121,13 +142,16 @@ impl Session {
         self.transaction.is_autocommit()
     }
 
-    /// Whether the session has a transaction open on the leader.
+    /// Whether the session has a transaction open that is not read-only.
     #[must_use]
-    pub const fn holds_write_lock(&self) -> bool {
-        matches!(self.transaction, TransactionState::Open(handle) if handle.reader.is_none())
+    pub const fn is_writing(&self) -> bool {
+        match &self.transaction {
+            TransactionState::Open(handle) => handle.reader.is_none(),
+            other => matches!(other, TransactionState::Unlocked(_)),
+        }
     }
 
-    /// Encodes the session in a few dozen bytes at most.
+    /// Encodes the session in a few dozen bytes, plus the history of a concurrent transaction.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         message::encode(self)
@@ -136,7 +160,7 @@ impl Session {
     /// Decodes the result of [`Self::encode`]. Returns `None` if the bytes are malformed.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        message::decode(bytes).ok()
+        (bytes.len() <= 2 * History::BYTES_MAX).then(|| message::decode(bytes).ok())?
     }
 }
 

@@ -67,6 +67,7 @@ mod reader;
 mod readers;
 mod rebuild;
 mod reindex;
+mod repeatable;
 mod result_rows;
 mod result_space;
 mod run_time;
@@ -122,12 +123,14 @@ pub use readers::{
     HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,
 };
 pub use rebuild::build;
+pub use repeatable::RandomSecret;
 pub use schema_log::{SchemaChange, SchemaChanges};
 pub use schema_size::{SchemaTooLarge, schema_bytes_max};
 pub use script::Script;
 pub use secure_delete::SecureDelete;
-pub use session::control::Boundary;
-pub use session::progress::{Progress, SessionState, Stop};
+pub use session::control::{Boundary, Locking};
+pub use session::progress::{CommitTag, Fallback, Progress, SessionState, Stop};
+pub use session::replay::{History, Replay, ReplayMode};
 pub use session::step::{
     Column, Condition, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
     StepResult, StepStatus, Term,

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::pragmas;
 use crate::session::control::{BeginMode, Boundary};
 use crate::session::progress::{SessionState, Stop};
+use crate::session::replay::{Replay, ReplayMode};
 use crate::session::step::{Step, StepResult, StepStatus};
 use crate::tokens::{self, Keyword, Tokens};
 use crate::values::{RequestKind, Statement};
@@ -92,6 +93,9 @@ pub struct Segment {
     pub result_bytes_max: usize,
     /// Whether a query may be returned in pages.
     pub paging: Paging,
+    /// The transaction that the steps continue, if no connection holds it. The encoding of the
+    /// segment omits this field.
+    pub replay: Option<Arc<Replay>>,
 }
 
 /// The kind of connection that runs the next steps of a session without a transaction.
@@ -134,9 +138,28 @@ impl Program {
             Self::Rqlite(program) => (&program.statements, &[]),
             Self::Session(segment) => (&[], &segment.steps),
         };
-        statements
-            .iter()
-            .chain(steps.iter().map(|step| &step.statement))
+        let replayed = self
+            .replay()
+            .into_iter()
+            .flat_map(|replay| replay.history.steps());
+        let steps = replayed.chain(steps).map(|step| &step.statement);
+        statements.iter().chain(steps)
+    }
+
+    /// See [`Segment::replay`].
+    #[must_use]
+    pub fn replay(&self) -> Option<&Replay> {
+        match self {
+            Self::Rqlite(_) => None,
+            Self::Session(segment) => segment.replay.as_deref(),
+        }
+    }
+
+    /// Whether all that the program writes is rolled back.
+    #[must_use]
+    pub fn is_trial(&self) -> bool {
+        self.replay()
+            .is_some_and(|replay| replay.mode == ReplayMode::Trial)
     }
 
     /// Whether the first keyword of a statement shows that it writes. Other statements may too.
@@ -274,10 +297,13 @@ impl Segment {
             },
             result_bytes_max: usize::MAX,
             paging: Paging::Off,
+            replay: None,
         }
     }
 
-    fn has_write_keyword(&self) -> bool {
+    /// See [`Program::has_write_keyword`].
+    #[must_use]
+    pub fn has_write_keyword(&self) -> bool {
         self.steps.iter().any(|step| step.keyword().is_write())
     }
 
@@ -307,7 +333,10 @@ impl Segment {
     #[must_use]
     pub fn may_commit(&self) -> bool {
         let mut boundaries = self.steps.iter().filter_map(Step::boundary);
-        boundaries.any(|boundary| matches!(boundary, Boundary::Commit | Boundary::Release))
+        // A replayed transaction has begun with BEGIN, so no RELEASE ends it.
+        boundaries.any(|boundary| {
+            boundary == Boundary::Commit || (boundary == Boundary::Release && self.replay.is_none())
+        })
     }
 
     /// Whether every step is a query or a ROLLBACK, and so can safely run twice.
@@ -335,7 +364,8 @@ impl Segment {
     #[must_use]
     pub fn weight(&self) -> usize {
         let weight = |step: &Step| step.statement.weight() + size_of_val(&step.condition.0[..]);
-        OVERHEAD_BYTES + self.steps.iter().map(weight).sum::<usize>()
+        let replayed = self.replay.iter().flat_map(|replay| replay.history.steps());
+        OVERHEAD_BYTES + replayed.chain(&self.steps).map(weight).sum::<usize>()
     }
 }
 

@@ -6,5 +6,7 @@
 pub(crate) mod control;
 mod pragmas;
 pub(crate) mod progress;
+pub(crate) mod replay;
+mod rowid;
 pub(crate) mod run;
 pub(crate) mod step;

@@ -33,6 +33,12 @@ pub struct StatementTotals {
     pub lock_ns: u64,
     /// The longest call.
     pub max_ns: u64,
+    /// How many concurrent transactions failed because its result had changed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub conflicts: Option<u64>,
+    /// How many concurrent transactions it made take the write lock, by reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fallbacks: BTreeMap<String, u64>,
     /// The number of calls in each bucket of durations. Unlike percentiles, these can be added.
     histogram: BTreeMap<u8, u64>,
 }
@@ -47,6 +53,12 @@ impl StatementTotals {
         add(&mut self.total_ns, other.total_ns);
         add(&mut self.lock_ns, other.lock_ns);
         self.max_ns = self.max_ns.max(other.max_ns);
+        if let Some(conflicts) = other.conflicts {
+            add(self.conflicts.get_or_insert(0), conflicts);
+        }
+        for (reason, count) in &other.fallbacks {
+            add(self.fallbacks.entry(reason.clone()).or_default(), *count);
+        }
         for (bucket, calls) in &other.histogram {
             add(self.histogram.entry(*bucket).or_default(), *calls);
         }
@@ -75,6 +87,12 @@ impl StatementTotals {
         add(&mut self.scan_steps, sample.scan_steps);
         add(&mut self.total_ns, sample.elapsed_ns);
         add(&mut self.lock_ns, sample.lock_ns);
+        if sample.is_conflict {
+            *self.conflicts.get_or_insert(0) += 1;
+        }
+        if let Some(reason) = sample.fallback {
+            *self.fallbacks.entry(reason.name().to_owned()).or_default() += 1;
+        }
         if sample.is_call {
             self.calls += 1;
             self.max_ns = self.max_ns.max(sample.elapsed_ns);
@@ -84,7 +102,7 @@ impl StatementTotals {
 
     /// The memory of an entry, in B-trees whose nodes are half full.
     fn bytes(&self) -> usize {
-        384 + self.sql.len() + 24 * self.histogram.len()
+        384 + self.sql.len() + 24 * self.histogram.len() + 384 * self.fallbacks.len()
     }
 }
 

@@ -69,7 +69,8 @@ impl Statement {
                 Value::Blob(bytes) | Value::Text(bytes) => 64 + bytes.len(),
                 _ => 64,
             });
-        128 + self.sql.len() + parameters.sum::<usize>()
+        let names = self.parameters.iter().flat_map(|parameter| &parameter.name);
+        128 + self.sql.len() + parameters.chain(names.map(String::len)).sum::<usize>()
     }
 }
 

@@ -176,6 +176,10 @@ struct SqlBatch<'a> {
 }
 
 impl SqlBatch<'_> {
+    fn has_only_trials(self) -> bool {
+        self.requests.iter().all(|member| member.program.is_trial())
+    }
+
     fn head(self, requests: usize) -> Self {
         Self {
             requests: &self.requests[..requests],
@@ -466,6 +470,12 @@ impl Writer {
         }
         let mut uncancellable = Vec::new();
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
+            // SQLite would commit the pages that the trials have changed and then restored.
+            Ok(replies) if batch.head(replies.len()).has_only_trials() => {
+                let attempt = self.roll_back(connection, Attempt::Committed(replies));
+                self.executor.tracker.discard();
+                attempt
+            }
             Ok(replies) => {
                 (batch.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
                 let started = Instant::now();

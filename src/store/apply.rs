@@ -480,9 +480,11 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(
         &mut self,
-        _meta: &SnapshotMeta,
+        meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
+        self.reply_cache
+            .raise_horizon(meta.last_log_id.map_or(0, |id| id.index));
         let result = self.install(snapshot).await;
         self.fail_on_error(result)
     }

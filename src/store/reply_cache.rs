@@ -34,13 +34,17 @@ use bytes::Bytes;
 
 use ttl_cache::{Found, TtlCache};
 
+use mutants::Bug;
 use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::error::Error;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::pool::Pool;
 use runtime::requests::RequestError;
-use sql::Reply;
+use runtime::session::TransactionId;
+use sql::{Reply, Segment, StepError};
 use wal::Settings;
+
+use crate::transaction::{ended_earlier, expired, lost};
 
 /// The result of looking up an idempotency key.
 #[derive(Debug)]
@@ -136,6 +140,38 @@ impl ReplyCache {
             return CacheLookup::Rejected(RequestError::InvalidInput(reason.to_owned()));
         }
         self.lookup(key)
+    }
+
+    /// Notes that this cache has not seen the entries up to `index` being applied, and so cannot
+    /// know which of their replies have expired.
+    pub(crate) fn raise_horizon(&self, index: u64) {
+        self.generated.raise_horizon(index);
+    }
+
+    /// Fails unless a replayed transaction is certain to be still open. No clock is involved.
+    pub(crate) fn check_open(&self, segment: &Segment) -> Result<(), StepError> {
+        let Some(replay) = &segment.replay else {
+            return Ok(());
+        };
+        let index_of = |key| match self.generated.find(key) {
+            Found::Hit { index, .. } => Some(index),
+            Found::Miss | Found::KeyReused => None,
+        };
+        if index_of(TransactionId(replay.id).commit_key()).is_some() {
+            return Err(ended_earlier());
+        }
+        let is_replaced = index_of(IdempotencyKey::LAST_LOAD) > Some(replay.open_at_index);
+        // The horizon is read last, because the keys may expire at any time.
+        let is_forgotten = self.generated.horizon() > replay.open_at_index
+            && !mutants::is(Bug::ExpiredTransactionRuns);
+        if is_forgotten && replay.may_repeat_writes {
+            let reason = "it paused for a minute, or while the database was reopened";
+            Err(expired(reason, segment.may_commit()))
+        } else if is_replaced && (replay.may_repeat_writes || replay.history.steps().count() > 0) {
+            Err(lost("data was loaded into the database"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Builds the metadata of a batch: one cached reply for each write that has a key. A write is

@@ -341,6 +341,24 @@ pub(crate) fn timed_out(reason: &str) -> StepError {
     StepError::new(ErrorCode::TransactionTimeout, message)
 }
 
+/// The error for a transaction that is too old to tell whether it has committed.
+pub fn expired(reason: &str, may_commit: bool) -> StepError {
+    if !may_commit {
+        return timed_out(reason);
+    }
+    let message = format!(
+        "the transaction has expired because {reason}; if an earlier COMMIT got no response, check \
+         whether it took effect, and otherwise run it again"
+    );
+    StepError::new(ErrorCode::OutcomeUnknown, message)
+}
+
+/// The error for a request that differs from the one that has ended its transaction.
+pub fn ended_earlier() -> StepError {
+    let message = "another request has ended the transaction; check whether it has committed";
+    StepError::new(ErrorCode::OutcomeUnknown, message)
+}
+
 /// The reason of a transaction that is [`lost`] to relieve SQLite's heap.
 pub(crate) const HELD_MEMORY: &str = "its database held too much memory (-memory-limit)";
 const SQL_CHARS_MAX: usize = 200;

@@ -59,7 +59,7 @@ impl Transactions {
         })
     }
 
-    /// Registers a new transaction.
+    /// Registers a new transaction, unless a duplicate of the request has just done so.
     pub fn insert(
         self: &Arc<Self>,
         id: TransactionId,
@@ -67,7 +67,7 @@ impl Transactions {
         location: Location,
     ) -> Arc<Transaction> {
         let transaction = Arc::new(Transaction::new(id, owner, location, Arc::downgrade(self)));
-        self.state.lock().open.insert(id, Arc::clone(&transaction));
+        let transaction = Arc::clone(self.state.lock().open.entry(id).or_insert(transaction));
         self.inserted.notify_one();
         self.counters.count(NodeCounter::TransactionsBegun);
         transaction

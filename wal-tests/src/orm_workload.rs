@@ -23,14 +23,48 @@ pub enum Route {
 /// of kills.
 #[track_caller]
 pub fn run_all(setup: &Setup, program: &dyn Fn() -> Command) {
-    let kills = std::env::var("WAL_ORM_KILLS").map_or(2, |kills| {
-        kills.parse().expect("WAL_ORM_KILLS must be a number")
-    });
-    for kills in [0, kills] {
+    for kills in [0, kills(2)] {
         for route in [Route::Direct, Route::Nginx] {
             run(setup, program(), route, kills);
         }
     }
+}
+
+fn kills(default: usize) -> usize {
+    std::env::var("WAL_ORM_KILLS").map_or(default, |kills| {
+        kills.parse().expect("WAL_ORM_KILLS must be a number")
+    })
+}
+
+/// Runs a program that transfers money as a user with `libsql_concurrent`, through failovers.
+///
+/// # Panics
+///
+/// If a balance is wrong, or the transfers are not those that the program has reported.
+#[track_caller]
+pub fn run_bank(setup: &Setup, mut program: Command) {
+    program.env("WALLABY_TOKEN", "teller:secret");
+    let (mut cluster, output) = drive(setup, program, &BANK, Route::Direct, kills(1));
+    let snapshot = cluster.assert_identical();
+    let database = cluster.open(&snapshot);
+    let number = |sql: &str| -> i64 { database.query_row(sql, [], |row| row.get(0)).expect(sql) };
+    let mut counts = BTreeMap::new();
+    for (name, outcome) in output.lines().filter_map(|line| parse(line, Route::Direct)) {
+        let stored = number(&format!(
+            "SELECT count(*) FROM transfers WHERE name = '{name}'"
+        ));
+        let is_possible = stored == i64::from(outcome == Outcome::Committed);
+        assert!(
+            is_possible || (outcome, stored) == (Outcome::Unknown, 1),
+            "{name}: {outcome:?}"
+        );
+        *counts.entry(outcome).or_insert(0) += 1;
+    }
+    println!("{}: {counts:?}", setup.what());
+    assert!(counts[&Outcome::Committed] >= WORKERS);
+    let wrong = "SELECT count(*) FROM accounts
+        WHERE balance != (SELECT sum((target = id) - (source = id)) FROM transfers)";
+    assert_eq!(number(wrong), 0);
 }
 
 /// Runs the program against a new cluster, whose leader is killed `kills` times.
@@ -43,31 +77,8 @@ pub fn run(setup: &Setup, mut program: Command, route: Route, kills: usize) {
     if route == Route::Nginx && !Nginx::is_installed() {
         return;
     }
-    let mut cluster = start_cluster(setup);
-    let client = cluster.client().clone();
-    for sql in SCHEMA {
-        let _ = client.execute_sql(&as_user(&cluster), sql).expect_success();
-    }
-    let mut addresses = cluster.addresses();
-    let nginx = (route == Route::Nginx).then(|| Nginx::start(&mut cluster, &addresses));
-    if let Some(nginx) = &nginx {
-        addresses = vec![nginx.address().to_owned()];
-    }
-    let faults = setup.path("faults");
-    if kills > 0 {
-        fs::write(&faults, "").expect("failed to create the file");
-    }
-    program.args(addresses.iter().map(|address| format!("http://{address}")));
-    program.env("WALLABY_TOKEN", TOKEN).envs(NO_PROXIES);
-    program.env("WALLABY_FAULTS", &faults);
-    let output = thread::scope(|scope| {
-        let running = scope.spawn(|| setup.run(program));
-        if kills > 0 {
-            kill_leaders(&mut cluster, kills, &|| running.is_finished());
-            fs::remove_file(&faults).expect("failed to remove the file");
-        }
-        running.join().expect("the program failed; see its output")
-    });
+    program.env("WALLABY_TOKEN", TOKEN);
+    let (mut cluster, output) = drive(setup, program, &SCHEMA, route, kills);
     let snapshot = cluster.assert_identical();
     let counts = verify(&cluster.open(&snapshot), &output, route);
     println!("{}, {route:?}, {kills} kills: {counts:?}", setup.what());
@@ -85,6 +96,43 @@ pub fn run(setup: &Setup, mut program: Command, route: Route, kills: usize) {
         // request can still reach the listening socket of the dying process.
         assert!(count(Outcome::Unknown) <= 2 * WORKERS * kills, "{counts:?}");
     }
+}
+
+/// Returns the cluster and the program's output.
+#[track_caller]
+fn drive(
+    setup: &Setup,
+    mut program: Command,
+    schema: &[&str],
+    route: Route,
+    kills: usize,
+) -> (ProcessCluster, String) {
+    let mut cluster = start_cluster(setup);
+    let client = cluster.client().clone();
+    for sql in schema {
+        let _ = client.execute_sql(&as_user(&cluster), sql).expect_success();
+    }
+    let mut addresses = cluster.addresses();
+    let nginx = (route == Route::Nginx).then(|| Nginx::start(&mut cluster, &addresses));
+    if let Some(nginx) = &nginx {
+        addresses = vec![nginx.address().to_owned()];
+    }
+    let faults = setup.path("faults");
+    if kills > 0 {
+        fs::write(&faults, "").expect("failed to create the file");
+    }
+    program.args(addresses.iter().map(|address| format!("http://{address}")));
+    program.envs(NO_PROXIES);
+    program.env("WALLABY_FAULTS", &faults);
+    let output = thread::scope(|scope| {
+        let running = scope.spawn(|| setup.run(program));
+        if kills > 0 {
+            kill_leaders(&mut cluster, kills, &|| running.is_finished());
+            fs::remove_file(&faults).expect("failed to remove the file");
+        }
+        running.join().expect("the program failed; see its output")
+    });
+    (cluster, output)
 }
 
 /// Starts three nodes that accept [`TOKEN`]. The idle limit is long, because an overloaded machine
@@ -208,6 +256,8 @@ pub const USERS: &str = r#"[
     {"username": "platform", "password": "secret", "perms": ["databases"]},
     {"username": "migrator", "password": "secret", "perms": ["query", "execute"],
      "libsql_foreign_keys": false, "libsql_timeout": "10m"},
+    {"username": "teller", "password": "secret", "perms": ["query", "execute"],
+     "libsql_concurrent": true},
     {"username": "app", "password": "secret", "perms": ["query", "execute"]}
 ]"#;
 
@@ -217,6 +267,14 @@ const SCHEMA: [&str; 4] = [
         author_id INTEGER NOT NULL REFERENCES authors (id), title TEXT NOT NULL)",
     "CREATE TABLE counters (id INTEGER PRIMARY KEY, value INTEGER NOT NULL)",
     "INSERT INTO counters VALUES (1, 0)",
+];
+
+const BANK: [&str; 5] = [
+    "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL)",
+    "INSERT INTO accounts SELECT value, 0 FROM generate_series(1, 2000)",
+    "CREATE TABLE transfers (name TEXT, source INTEGER, target INTEGER)",
+    "CREATE INDEX names ON transfers (name)",
+    "CREATE VIEW counters AS SELECT count(*) AS value FROM transfers",
 ];
 
 const COUNTER: &str = "SELECT value FROM counters";

@@ -8,7 +8,7 @@
 //! | `gen` | the token generation of the database, which a revocation raises |
 //! | `exp` | the expiry, if there is one |
 //! | `libsql_level` | `weak`, or absent for linearizable reads |
-//! | `libsql_foreign_keys`, `libsql_timeout_ms` | the other [`SessionOptions`], if they are set |
+//! | `libsql_foreign_keys`, `libsql_timeout_ms`, `libsql_concurrent` | other [`SessionOptions`] |
 //! | `iss` | `wallaby` |
 
 use std::collections::BTreeMap;
@@ -74,6 +74,8 @@ struct Claims {
     libsql_foreign_keys: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     libsql_timeout_ms: Option<u32>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    libsql_concurrent: bool,
     iss: String,
 }
 
@@ -117,6 +119,7 @@ impl Token {
                 .options
                 .timeout
                 .map(|timeout| timeout.as_millis().try_into().unwrap_or(u32::MAX)),
+            libsql_concurrent: self.options.is_concurrent,
             iss: ISSUER.to_owned(),
         }
     }
@@ -174,6 +177,7 @@ impl Token {
             options: SessionOptions {
                 level: claims.libsql_level.unwrap_or_default(),
                 foreign_keys: claims.libsql_foreign_keys,
+                is_concurrent: claims.libsql_concurrent,
                 timeout: claims
                     .libsql_timeout_ms
                     .map(|ms| Duration::from_millis(ms.into())),
@@ -213,6 +217,7 @@ mod tests {
             options: SessionOptions {
                 level: SessionLevel::Weak,
                 foreign_keys: Some(false),
+                is_concurrent: true,
                 timeout: Some(Duration::from_secs(90)),
             },
             expires_at: Some(1),

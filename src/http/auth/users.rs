@@ -16,7 +16,7 @@
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
 //! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
 //! | `libsql_level` | `linearizable` or `weak`, for libSQL's reads; not inherited from `*` |
-//! | `libsql_foreign_keys`, `libsql_timeout` | the other [`SessionOptions`]; not inherited |
+//! | `libsql_foreign_keys`, `libsql_timeout`, `libsql_concurrent` | see [`SessionOptions`] |
 //!
 //! Any other field is an error. If two entries have the same name, the later one wins.
 //!
@@ -120,9 +120,9 @@ pub enum EntryError {
     /// `libsql_level` is not a level that a session can have.
     #[error("`libsql_level` must be \"linearizable\" or \"weak\"")]
     InvalidLevel,
-    /// `libsql_foreign_keys` is not a Boolean.
-    #[error("`libsql_foreign_keys` must be true or false")]
-    InvalidForeignKeys,
+    /// The field with this name is not a Boolean.
+    #[error("`{0}` must be true or false")]
+    InvalidBoolean(&'static str),
     /// `databases` is not a list of names.
     #[error(
         "`databases` must be an array of database names (lowercase letters, digits and dashes), \
@@ -252,6 +252,8 @@ struct Entry {
     libsql_foreign_keys: Option<Box<Value>>,
     #[serde(default)]
     libsql_timeout: Option<Box<Value>>,
+    #[serde(default)]
+    libsql_concurrent: Option<Box<Value>>,
 }
 
 impl Users {
@@ -539,11 +541,12 @@ impl Grant {
         let names = entry.databases.as_deref();
         let level = entry.libsql_level.as_deref();
         let level = level.map_or(Ok(SessionLevel::default()), SessionLevel::deserialize);
-        let foreign_keys = entry
-            .libsql_foreign_keys
-            .as_deref()
-            .map(bool::deserialize)
-            .transpose();
+        let boolean = |name, value: Option<&Value>| {
+            let parsed = value.map(bool::deserialize).transpose();
+            parsed.map_err(|_| EntryError::InvalidBoolean(name))
+        };
+        let foreign_keys = boolean("libsql_foreign_keys", entry.libsql_foreign_keys.as_deref())?;
+        let concurrent = boolean("libsql_concurrent", entry.libsql_concurrent.as_deref())?;
         let timeout = parse_limit("libsql_timeout", entry.libsql_timeout.as_deref())?;
         let names = names.map(BTreeSet::<String>::deserialize).transpose();
         let is_valid = |name: &String| {
@@ -565,7 +568,8 @@ impl Grant {
             databases,
             sessions: SessionOptions {
                 level: level.map_err(|_| EntryError::InvalidLevel)?,
-                foreign_keys: foreign_keys.map_err(|_| EntryError::InvalidForeignKeys)?,
+                foreign_keys,
+                is_concurrent: concurrent.unwrap_or(false),
                 timeout: timeout.map(|timeout| {
                     if timeout.is_zero() {
                         Duration::MAX

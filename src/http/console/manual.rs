@@ -58,6 +58,7 @@ pub const MANUAL: &[Section] = &[
         pages: &[
             embed!("connect"),
             embed!("migrations"),
+            embed!("concurrent"),
             embed!("libsql"),
             embed!("prisma"),
             embed!("drizzle"),

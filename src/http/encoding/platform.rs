@@ -175,6 +175,7 @@ pub(crate) fn token_options<'a>(
             .map(foreign_keys)
             .transpose()?,
         timeout: parameter("libsql_timeout").map(timeout).transpose()?,
+        is_concurrent: switch("libsql_concurrent", parameter("libsql_concurrent"))?,
     })
 }
 

@@ -145,6 +145,7 @@ impl Operation {
                         | "libsql_level"
                         | "libsql_foreign_keys"
                         | "libsql_timeout"
+                        | "libsql_concurrent"
                 )
         )
     }

@@ -84,6 +84,8 @@ fn to_json((database, totals): &(String, StatementTotals)) -> Value {
         "errors": totals.errors,
         "scan_steps": totals.scan_steps,
         "lock_ms": milliseconds(totals.lock_ns),
+        "conflicts": totals.conflicts.unwrap_or(0),
+        "fallbacks": totals.fallbacks,
     })
 }
 

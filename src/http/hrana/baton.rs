@@ -124,8 +124,8 @@ impl Stream {
     }
 
     /// Whether a baton claims to belong to a write transaction, without verifying it.
-    pub(super) fn claims_write_lock(baton: &str) -> bool {
-        Self::unverified(baton).is_some_and(|stream| stream.session.holds_write_lock())
+    pub(super) fn claims_to_write(baton: &str) -> bool {
+        Self::unverified(baton).is_some_and(|stream| stream.session.is_writing())
     }
 
     fn unverified(baton: &str) -> Option<Self> {

@@ -212,7 +212,7 @@ fn plan(
             .ok_or(ProtocolError::Baton)?
             .verify(baton)
             .or_else(|_| {
-                has_lost_writes = Stream::claims_write_lock(baton);
+                has_lost_writes = Stream::claims_to_write(baton);
                 Stream::adopt(baton)
             })?,
         None => Stream::new(first_state),
@@ -255,7 +255,7 @@ async fn run(
     server
         .counters
         .add(HttpCounter::LibsqlStatements, statements);
-    let held_write_lock = request.session.holds_write_lock();
+    let was_writing = request.session.is_writing();
     let excerpts = Excerpts::new(request.steps.iter().map(|step| step.statement.sql.as_str()));
     let running = server.database.run_session(request);
     let served = if may_write {
@@ -281,7 +281,7 @@ async fn run(
     let elapsed = started.elapsed();
     let results = &served.results;
     let has_written =
-        held_write_lock || executions(results).any(|execution| execution.last_insert_id.is_some());
+        was_writing || executions(results).any(|execution| execution.last_insert_id.is_some());
     // Only the request that ends a transaction waits for the quorum.
     if has_written && served.session.is_autocommit() {
         server.history.record_write(elapsed);
@@ -328,7 +328,7 @@ fn unavailable(
     let code = if pipeline
         .baton
         .as_deref()
-        .is_some_and(Stream::claims_write_lock)
+        .is_some_and(Stream::claims_to_write)
     {
         ErrorCode::OutcomeUnknown
     } else {

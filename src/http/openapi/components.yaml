@@ -103,6 +103,9 @@ components:
     libsql_foreign_keys: {name: libsql_foreign_keys, in: query,
       schema: {type: boolean, default: true},
       description: Whether the token's libSQL streams start with foreign keys on.}
+    libsql_concurrent: {name: libsql_concurrent, in: query,
+      schema: {type: boolean, default: false},
+      description: Whether the token's libSQL transactions run as BEGIN CONCURRENT.}
     libsql_timeout: {name: libsql_timeout, in: query, schema: {type: string},
       description: The timeout of the token's libSQL requests.}
     libsql_level: {name: libsql_level, in: query,
@@ -450,8 +453,9 @@ components:
                 items:
                   type: object
                   required: [database, sql, calls, total_ms, mean_ms, p99_ms, max_ms, rows, errors,
-                    scan_steps, lock_ms]
-                  properties: {database: {type: string}, sql: {type: string}}
+                    scan_steps, lock_ms, conflicts, fallbacks]
+                  properties: {database: {type: string}, sql: {type: string},
+                    fallbacks: {type: object, additionalProperties: {type: integer}}}
                   additionalProperties: {type: number}
     History:
       description: One point for each `every_s` seconds.

@@ -601,6 +601,7 @@ paths:
         - $ref: '#/components/parameters/libsql_level'
         - $ref: '#/components/parameters/libsql_foreign_keys'
         - $ref: '#/components/parameters/libsql_timeout'
+        - $ref: '#/components/parameters/libsql_concurrent'
       responses:
         '200': {$ref: '#/components/responses/Token'}
         '4XX': {$ref: '#/components/responses/Rejected'}

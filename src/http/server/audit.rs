@@ -145,7 +145,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
 }
 
 /// The parameters that determine what a request affects. Any other could be a client's secret.
-const LOGGED_PARAMETERS: [&str; 10] = [
+const LOGGED_PARAMETERS: [&str; 11] = [
     "replace",
     "fmt",
     "tables",
@@ -156,4 +156,5 @@ const LOGGED_PARAMETERS: [&str; 10] = [
     "libsql_level",
     "libsql_foreign_keys",
     "libsql_timeout",
+    "libsql_concurrent",
 ];

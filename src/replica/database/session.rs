@@ -5,6 +5,7 @@
 //! connection pools cannot replace a connection that the server has closed.
 
 mod dispatch;
+mod unlocked;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -233,7 +234,11 @@ impl Runner {
             }
             self.may_commit = false;
             let started = Instant::now();
-            match self.dispatch().await {
+            let dispatched = match self.transaction.clone() {
+                TransactionState::Unlocked(open) => Box::pin(self.run_unlocked(open)).await,
+                _ => self.dispatch().await,
+            };
+            match dispatched {
                 Ok((SessionReply::Ran(progress, batch), handle)) => {
                     self.traced_batches.extend(batch);
                     self.record_progress(progress, handle);
@@ -273,7 +278,7 @@ impl Runner {
         SessionResponse {
             session: Session {
                 state: self.segment.state,
-                transaction: self.transaction,
+                transaction: self.transaction.clone(),
             },
             results: std::mem::take(&mut self.results),
             traced_batches: std::mem::take(&mut self.traced_batches),
@@ -304,10 +309,11 @@ impl Runner {
             let bytes_max = &mut segment.result_bytes_max;
             *bytes_max = bytes_max.saturating_sub(progress.result_bytes);
         }
-        self.transaction = match handle {
-            Some(handle) if is_open => TransactionState::Open(handle),
-            _ => TransactionState::Autocommit,
-        };
+        if !is_open {
+            self.transaction = TransactionState::Autocommit;
+        } else if let Some(handle) = handle {
+            self.transaction = TransactionState::Open(handle);
+        }
         self.cursor = handle.filter(|_| is_suspended && !is_open);
         self.stop = progress.stop;
         self.results.extend(progress.results);
@@ -351,7 +357,12 @@ impl Runner {
 
     /// Fails the remaining steps, and gives up the transaction.
     fn fail(&mut self, error: StepError) {
-        if let (TransactionState::Open(handle), false) = (self.transaction, self.is_fetching) {
+        let handle = match &self.transaction {
+            TransactionState::Open(handle) => Some(*handle),
+            TransactionState::Unlocked(open) => Some(open.handle),
+            _ => None,
+        };
+        if let Some(handle) = handle.filter(|_| !self.is_fetching) {
             self.release(handle);
             self.transaction = TransactionState::Aborted(error.code);
             if mutants::is(Bug::AbortedTransactionContinues) {

@@ -200,6 +200,7 @@ impl Operation {
             Self::Session(work) => match &mut **work {
                 SessionOperation::Begin { segment, .. }
                 | SessionOperation::Continue { segment, .. } => segment,
+                SessionOperation::Replay(request) => &mut request.segment,
                 _ => return,
             },
             _ => return,

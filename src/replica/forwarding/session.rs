@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
-use sql::{Progress, Reply, Segment, StepError};
+use sql::{Progress, Replay, Reply, Segment, StepError};
 
 /// What a session asks of another node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -35,6 +35,26 @@ pub(crate) enum SessionOperation {
     Abort(TransactionId),
     /// Roll back the transaction that holds the write lock, unless it is being committed.
     Preempt,
+    /// Run steps in a transaction that no node holds. Needs cluster version 0.5.
+    Replay(Box<ReplayRequest>),
+}
+
+/// The steps of an [`UnlockedTransaction`](runtime::session::UnlockedTransaction).
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct ReplayRequest {
+    pub(crate) handle: TransactionHandle,
+    /// The term in which the transaction began.
+    pub(crate) term: u64,
+    pub(crate) owner: TransactionOwner,
+    pub(crate) segment: Segment,
+    pub(crate) replay: Replay,
+    /// The sequence number of the next segment, if this one takes the lock. Duplicates may do so on
+    /// different leaders, with different results, so each attempt has its own number.
+    pub(crate) next_sequence: u64,
+    /// Limits each wait and, without the lock, the running time.
+    pub(crate) wait: Duration,
+    /// Whether a commit under the lock is traced.
+    pub(crate) is_traced: bool,
 }
 
 /// How steps continue a transaction.
@@ -52,7 +72,8 @@ pub(crate) enum Continuation {
 /// The reply to a [`SessionOperation`].
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) enum SessionReply {
-    /// The steps ran. If they committed a traced batch, the number is its log index.
+    /// The steps ran. If they committed a traced batch, the number is its log index. After a trial
+    /// on the leader, it is an index at which the transaction was open.
     Ran(Progress, Option<u64>),
     /// An earlier request ran the same steps and committed the transaction.
     Replayed(Progress),
@@ -68,7 +89,7 @@ impl SessionOperation {
     /// Whether the operation may have to wait until another client's transaction ends.
     pub(crate) fn waits_for_writer(&self) -> bool {
         match self {
-            Self::Begin { .. } => true,
+            Self::Begin { .. } | Self::Replay(_) => true,
             Self::Continue { continuation, .. } => *continuation == Continuation::Write,
             Self::Abort(_) | Self::Preempt => false,
         }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::Slot;
+use crate::contention::Contention;
 use crate::feed::Changes;
 use crate::forwarding::router::Router;
 use crate::handover::Handover;
@@ -180,6 +181,7 @@ impl Slot {
             monitor,
             writes,
             scrubber,
+            contention: Contention::default(),
             sqlite_info: OnceLock::new(),
             active_requests,
         })

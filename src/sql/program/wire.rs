@@ -59,6 +59,7 @@ impl ReceivedRecord {
             access: self.access,
             result_bytes_max: self.result_bytes_max,
             paging: self.paging,
+            replay: None,
         }
     }
 }
@@ -191,6 +192,7 @@ mod tests {
             },
             result_bytes_max: 9,
             paging: Paging::Resume,
+            replay: None,
         };
         let fields: &[&[u8]] = &[
             // The key of a cached COMMIT is a hash of these bytes of the steps.

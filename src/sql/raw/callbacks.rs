@@ -11,6 +11,7 @@ use crate::action::Action;
 use crate::authorizer::{Decision, Guard};
 use crate::counters::Changes;
 use crate::failure::Failure;
+use crate::repeatable;
 
 /// The approximate number of VDBE instructions between calls of the progress handler: a fraction of
 /// a millisecond.
@@ -20,7 +21,7 @@ const PROGRESS_INSTRUCTIONS: c_int = 1000;
 const GUARD_KEY: &CStr = c"wallaby-guard";
 
 /// Installs `guard` as the connection's authorizer and progress handler, and as the source of its
-/// change counters. Call this once per connection,
+/// change counters. Also makes random numbers [`repeatable`]. Call this once per connection,
 /// because setting an authorizer expires all prepared statements.
 pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
     let context = Arc::into_raw(Arc::clone(guard)).cast_mut().cast::<c_void>();
@@ -36,15 +37,19 @@ pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(),
         }
         ffi::sqlite3_set_authorizer(database, Some(authorize), context);
         ffi::sqlite3_progress_handler(database, PROGRESS_INSTRUCTIONS, Some(progress), context);
-        let functions: [(&CStr, Function); 2] =
-            [(c"changes", changes), (c"total_changes", total_changes)];
-        for (name, function) in functions {
+        let functions: [(&CStr, c_int, Function); 4] = [
+            (c"changes", 0, changes),
+            (c"total_changes", 0, total_changes),
+            (c"random", 0, random),
+            (c"randomblob", 1, random_blob),
+        ];
+        for (name, arguments, function) in functions {
             let name = name.as_ptr();
             let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS;
             let code = ffi::sqlite3_create_function_v2(
                 database,
                 name,
-                0,
+                arguments,
                 flags,
                 context,
                 Some(function),
@@ -143,5 +148,43 @@ unsafe fn return_changes(context: *mut ffi::sqlite3_context, select: fn(Changes)
             ffi::sqlite3_result_int64(context, select(changes));
             Ok(())
         });
+    }
+}
+
+fn randomize(zeros: &mut [u8]) {
+    if !catch_callback_panic(false, || repeatable::randomize(zeros)) {
+        let length = c_int::try_from(zeros.len()).unwrap_or(c_int::MAX);
+        // SAFETY: the slice has at least this length.
+        unsafe { ffi::sqlite3_randomness(length, zeros.as_mut_ptr().cast()) };
+    }
+}
+
+unsafe extern "C" fn random(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
+    let mut bytes = [0; 8];
+    randomize(&mut bytes);
+    // As in SQLite, `abs(random())` must never overflow.
+    let number = i64::from_le_bytes(bytes).max(-i64::MAX);
+    // SAFETY: SQLite passes the context of the call.
+    unsafe { ffi::sqlite3_result_int64(context, number) };
+}
+
+unsafe extern "C" fn random_blob(context: *mut ffi::sqlite3_context, _: c_int, values: Arguments) {
+    // SAFETY: SQLite passes the context of the call and one value. The allocation has `length`
+    // bytes, is initialized before it is borrowed, and then belongs to SQLite.
+    unsafe {
+        let database = ffi::sqlite3_context_db_handle(context);
+        let length_max = ffi::sqlite3_limit(database, ffi::SQLITE_LIMIT_LENGTH, -1);
+        let length = match c_int::try_from(ffi::sqlite3_value_int64(*values).max(1)) {
+            Ok(length) if length <= length_max => length,
+            _ => return ffi::sqlite3_result_error_toobig(context),
+        };
+        let start = ffi::sqlite3_malloc(length).cast::<u8>();
+        if start.is_null() {
+            return ffi::sqlite3_result_error_nomem(context);
+        }
+        let bytes = length.unsigned_abs() as usize;
+        start.write_bytes(0, bytes);
+        randomize(std::slice::from_raw_parts_mut(start, bytes));
+        ffi::sqlite3_result_blob(context, start.cast(), length, Some(ffi::sqlite3_free));
     }
 }

@@ -16,6 +16,17 @@ pub(crate) enum BeginMode {
     ReadOnly,
 }
 
+/// When a BEGIN asks to take the write lock.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Locking {
+    /// At once.
+    Immediate,
+    /// At its first statement.
+    Deferred,
+    /// Only if it must.
+    Concurrent,
+}
+
 /// A statement that begins or ends a transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Boundary {
@@ -69,6 +80,35 @@ impl Step {
             Keyword::Savepoint if self.has_word(1, "RELEASE") => Some(Boundary::Release),
             _ => None,
         }
+    }
+
+    /// Recognizes exactly `BEGIN [DEFERRED | IMMEDIATE | CONCURRENT] [TRANSACTION]`.
+    #[must_use]
+    pub fn locking(&self) -> Option<Locking> {
+        let mut tokens = Tokens::new(&self.statement.sql);
+        tokens.skip_word("BEGIN").then_some(())?;
+        let locking = if tokens.skip_word("CONCURRENT") {
+            Locking::Concurrent
+        } else if tokens.skip_word("IMMEDIATE") {
+            Locking::Immediate
+        } else {
+            tokens.skip_word("DEFERRED");
+            Locking::Deferred
+        };
+        self.is_plain_from(tokens).then_some(locking)
+    }
+
+    /// Like [`Self::boundary`], but only for a statement that is certain to compile.
+    #[must_use]
+    pub fn plain_boundary(&self) -> Option<Boundary> {
+        let mut tokens = Tokens::new(&self.statement.sql);
+        tokens.next();
+        self.boundary().filter(|_| self.is_plain_from(tokens))
+    }
+
+    fn is_plain_from(&self, mut tokens: Tokens<'_>) -> bool {
+        tokens.skip_word("TRANSACTION");
+        self.statement.parameters.is_empty() && tokens.all(|token| token == Token::Symbol(b';'))
     }
 
     /// The mode of the transaction that the step begins if none is open.

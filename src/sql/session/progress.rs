@@ -115,4 +115,50 @@ pub enum Stop {
     Commit,
     /// The last step ended the transaction that holds the connection without committing it.
     Rollback,
+    /// The step of the history with this number now has another result. No new step has run.
+    Conflict(usize),
+    /// A trial found that the next step must run under the write lock.
+    NeedsLock(Fallback),
+    /// This request has ended a replayed transaction, even if its last result says otherwise.
+    Decided(CommitTag),
+}
+
+/// Tells whose results the reply cache has for a transaction.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct CommitTag {
+    /// A hash of the history and the steps.
+    pub content: u64,
+    /// Differs each time that a client sends the request.
+    pub nonce: u64,
+}
+
+/// Why a concurrent transaction takes the write lock.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Fallback {
+    /// SQLite has chosen an INTEGER PRIMARY KEY, which it would give to other transactions too.
+    AutomaticId,
+    /// The statement has recently caused many conflicts.
+    Conflicts,
+    /// The statement changes the schema or a setting.
+    Definition,
+    /// The result is too large to be compared.
+    LargeResult,
+    /// The history would outgrow the baton, and its replays would take too long.
+    LongTransaction,
+    /// The statement takes too long to run it again and again.
+    Slow,
+}
+
+impl Fallback {
+    /// The name in the statement statistics.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::AutomaticId => "automatic_id",
+            Self::Conflicts => "conflicts",
+            Self::Definition => "schema_or_pragma",
+            Self::LargeResult => "large_result",
+            Self::LongTransaction => "long_transaction",
+            Self::Slow => "slow",
+        }
+    }
 }

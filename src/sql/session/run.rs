@@ -1,11 +1,13 @@
 //! Runs the steps of a segment on one connection, until a step needs a different one.
 
+mod replaying;
+
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
 
-use super::control::{BeginMode, Boundary};
+use super::control::{BeginMode, Boundary, Locking};
 use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
@@ -108,7 +110,10 @@ impl<'a> Run<'a> {
     /// reason that the client's SQL did not ask for.
     pub(crate) fn steps(&mut self, steps_max: usize) -> Result<(), Failure> {
         let shared_counters = self.executor.counters.current();
-        let result = self.run_all(steps_max);
+        let result = match &self.segment.replay {
+            Some(replay) => self.run_replayed(replay),
+            None => self.run_all(steps_max),
+        };
         self.executor.counters.restore(shared_counters);
         self.executor.guard.set_session_changes(None);
         result?;
@@ -535,6 +540,8 @@ fn substitute<'a>(
         Keyword::Begin if step.begin_mode() == Some(BeginMode::ReadOnly) && step.is_single() => {
             replacement("BEGIN")
         }
+        // Here the transaction has the connection to itself, or ends with its request.
+        _ if step.locking() == Some(Locking::Concurrent) => replacement("BEGIN"),
         // This includes a step that only describes, from which some drivers learn the columns.
         _ if tokens::keyword(sql) == Keyword::Pragma && step.is_single() => {
             // Without a replacement, the authorizer ignores the pragma.

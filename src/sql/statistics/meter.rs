@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::Statistics;
 use crate::normalize::{self, normalize, normalize_invalid};
+use crate::session::progress::Fallback;
 use crate::values::StatementResult;
 
 /// A normalized text. It is cached with its prepared statement.
@@ -66,6 +67,8 @@ pub(super) struct Sample {
     pub(super) scan_steps: u64,
     pub(super) elapsed_ns: u64,
     pub(super) lock_ns: u64,
+    pub(super) is_conflict: bool,
+    pub(super) fallback: Option<Fallback>,
 }
 
 /// What is known about the text that is running.
@@ -156,6 +159,8 @@ impl Meter {
             scan_steps: running.scan_steps,
             elapsed_ns,
             lock_ns: if self.is_writer { elapsed_ns } else { 0 },
+            is_conflict: false,
+            fallback: None,
         });
     }
 
@@ -163,6 +168,23 @@ impl Meter {
     pub(crate) fn rename_last(&mut self, sql: &str) {
         if let Some(last) = self.pending.last_mut().filter(|_| self.is_enabled.get()) {
             last.shape = Shape::new(normalize(sql));
+        }
+    }
+
+    /// Turns the sample at `mark`, of a replayed statement, into the record of its conflict.
+    pub(crate) fn record_conflict(&mut self, mark: usize) {
+        if let Some(sample) = self.pending.get_mut(mark) {
+            sample.is_conflict = true;
+            sample.is_call = false;
+            sample.has_failed = false;
+            sample.rows = 0;
+        }
+    }
+
+    /// Notes that the statement at `mark` has made its transaction take the write lock.
+    pub(crate) fn record_fallback(&mut self, mark: usize, reason: Fallback) {
+        if let Some(sample) = self.pending.get_mut(mark) {
+            sample.fallback = Some(reason);
         }
     }
 
@@ -230,6 +252,8 @@ impl Meter {
                 scan_steps: 0,
                 elapsed_ns: 0,
                 lock_ns: nanoseconds(since.elapsed()),
+                is_conflict: false,
+                fallback: None,
             }]);
         }
     }

@@ -21,7 +21,9 @@ pub(super) fn run(
 ) -> Result<Result<Reply, Skip>, Failure> {
     let mut run = Run::new(executor, connection, segment, ConnectionKind::Batch);
     run.steps(aborted.map_or(usize::MAX, |aborted| aborted.first))?;
-    if connection.is_autocommit() {
+    if connection.is_autocommit() && segment.replay.is_some() {
+        return Ok(Err(Skip::Request(run.into_progress().into())));
+    } else if connection.is_autocommit() {
         return Ok(Err(Skip::Steps(run.into_aborted())));
     }
     let mut progress = run.into_progress();

@@ -44,6 +44,8 @@ struct Generations {
     young: Generation,
     old: Generation,
     since: Instant,
+    /// The cache has every reply that was committed after this log index.
+    horizon: u64,
 }
 
 #[derive(Default)]
@@ -53,6 +55,7 @@ struct Generation {
     unwritten: Vec<u8>,
     entries: HashMap<u128, CacheEntry>,
     bytes: usize,
+    last_index: u64,
 }
 
 struct CacheEntry {
@@ -109,6 +112,7 @@ impl TtlCache {
                 young,
                 old,
                 since: Instant::now(),
+                horizon: 0,
             }),
             journals: Mutex::new(journals),
         })
@@ -164,6 +168,15 @@ impl TtlCache {
         }
     }
 
+    pub(super) fn horizon(&self) -> u64 {
+        self.state.lock().horizon
+    }
+
+    pub(super) fn raise_horizon(&self, index: u64) {
+        let mut state = self.state.lock();
+        state.horizon = state.horizon.max(index);
+    }
+
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         if self.bytes() <= bytes_max {
@@ -187,6 +200,7 @@ impl TtlCache {
             number: state.young.number.max(date) + 1,
             ..Generation::default()
         };
+        state.horizon = state.horizon.max(state.old.last_index);
         state.old = std::mem::replace(&mut state.young, next);
         state.since = Instant::now();
         self.publish(state);
@@ -344,6 +358,7 @@ impl Generation {
             index,
             reply: cached.reply().into(),
         };
+        self.last_index = self.last_index.max(index);
         let bytes = ENTRY_BYTES + entry.reply.len();
         if self.entries.insert(cached.key.id, entry).is_none() {
             self.bytes += bytes;

@@ -144,6 +144,13 @@ impl WriteBatch {
                     CacheLookup::Rejected(error) => request.waiter.respond(Err(error.into())),
                 }
             }
+            if let Program::Session(segment) = &request.program
+                && !is_repeated
+                && let Err(error) = reply_cache.check_open(segment)
+            {
+                // A request that has just received its cached reply keeps it.
+                request.waiter.respond(Ok((Reply::failed(error), None)));
+            }
             // This includes a request that was told that the outcome of its batch is unknown.
             let is_pending = !request.waiter.has_result();
             ready += usize::from(is_pending && !is_repeated);

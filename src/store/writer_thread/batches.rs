@@ -19,8 +19,10 @@ use crate::waiters::Waiters;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
+use mutants::Bug;
 use pages::{CorruptPage, FullReason, SubmitError, Tenant};
 use runtime::audit::AuditKind;
+use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, RequestError};
 use sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
 
@@ -173,9 +175,15 @@ impl<'a> BatchRunner<'a> {
         }
         // A write that changed nothing could change something when retried, so its idempotency key
         // must be committed anyway.
-        let mut keys = requests.iter().filter_map(|request| request.waiter.key);
-        let has_client_key = keys.any(|key| !key.is_generated());
-        if (has_client_key || is_set.get())
+        let has_lasting_key = requests.iter().any(|request| {
+            let ends_transaction =
+                request.program.replay().is_some() && !mutants::is(Bug::ConflictNotStored);
+            request
+                .waiter
+                .key
+                .is_some_and(|key| !key.is_generated() || ends_transaction)
+        });
+        if (has_lasting_key || is_set.get())
             && end.sql_commit == SqlCommit::Done
             && gate_state.has_metadata()
         {
@@ -226,9 +234,9 @@ impl<'a> BatchRunner<'a> {
     /// Adds the reply and the settings of a load to its commit.
     fn annotate_load(&self, load: &Load, ticket: &Ticket, replies: &[Reply]) {
         let key = ticket.waiters.0[0].key;
-        let mut metadata = self
-            .reply_cache
-            .batch_metadata(replies.iter().map(|reply| (key, false, reply)));
+        let cached = replies.iter().map(|reply| (key, false, reply));
+        let mark = (Some(IdempotencyKey::LAST_LOAD), false, &Reply::default());
+        let mut metadata = self.reply_cache.batch_metadata(cached.chain([mark]));
         let change = Change::load(load.source.archived);
         self.settings.annotate(&mut metadata, Some(change));
         self.gate_state.annotate(metadata);

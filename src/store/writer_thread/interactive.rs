@@ -154,6 +154,9 @@ impl<'a> WriteLock<'a> {
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
             return job.finish(Ok(outdated(state)));
         }
+        if let Err(error) = self.reply_cache.check_open(&job.segment) {
+            return transaction.abort(error);
+        }
         if !transaction.take_write_lock() {
             return;
         }
@@ -202,7 +205,7 @@ impl<'a> WriteLock<'a> {
         let ending = match progress.stop {
             Stop::Commit if cancel_token.begin_commit() => self.commit(storage, &job, &progress),
             Stop::Commit => Ending::Aborted(cancelled()),
-            Stop::Rollback => Ending::RolledBack,
+            Stop::Rollback | Stop::Conflict(_) => Ending::RolledBack,
             _ => return job.finish(Ok(progress)),
         };
         let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);

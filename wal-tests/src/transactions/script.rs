@@ -78,8 +78,9 @@ impl Generator<'_> {
             share => {
                 let body = self.body(true);
                 match share {
-                    40..75 => self.interactive("BEGIN", "COMMIT", body),
-                    75..95 => self.interactive("BEGIN IMMEDIATE", "COMMIT", body),
+                    40..62 => self.interactive("BEGIN", "COMMIT", body),
+                    62..85 => self.interactive("BEGIN CONCURRENT", "COMMIT", body),
+                    85..95 => self.interactive("BEGIN IMMEDIATE", "COMMIT", body),
                     _ => self.interactive("SAVEPOINT outermost", "RELEASE outermost", body),
                 }
             }

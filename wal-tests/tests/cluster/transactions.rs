@@ -1,5 +1,6 @@
 //! Interactive transactions: isolation, the limits on the write lock, failovers and snapshots.
 
+mod concurrent;
 mod failover;
 pub(crate) mod fixture;
 mod limits;

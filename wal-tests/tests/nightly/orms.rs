@@ -59,6 +59,35 @@ fn gorm_transactions_work() {
 }
 
 #[test]
+fn drizzle_bank_keeps_its_balance() {
+    let setup = Setup::new("drizzle");
+    if let Some(project) = setup.javascript(&sources("drizzle")) {
+        copy_listing("concurrent", "retry.js", &project);
+        orm_workload::run_bank(&setup, in_project(&project, &["node", "bank.js"]));
+    }
+}
+
+#[test]
+fn gorm_bank_keeps_its_balance() {
+    let setup = Setup::new("gorm");
+    if let Some(project) = setup.go(&sources("gorm")) {
+        copy_listing("gorm", "retry.go", &project.join("bank"));
+        setup.run(go(
+            &project,
+            &["build", "-mod=readonly", "-o", "teller", "./bank"],
+        ));
+        orm_workload::run_bank(&setup, Command::new(project.join("teller")));
+    }
+}
+
+/// Writes a file that a page of the manual shows.
+fn copy_listing(page: &str, file: &str, dir: &Path) {
+    let text = Page::find(page).unwrap().text;
+    let (_, rest) = text.split_once(&format!("// {file}\n")).unwrap();
+    fs::write(dir.join(file), rest.split_once("```").unwrap().0).unwrap();
+}
+
+#[test]
 fn gorm_guide_works() {
     let setup = Setup::new("gorm");
     if let Some(project) = setup.go(&sources("gorm")) {

@@ -1,5 +1,6 @@
 //! The behaviour of interactive transactions and of libSQL streams, as clients observe it.
 
+mod concurrent;
 mod differential;
 mod fairness;
 mod isolation;

@@ -84,7 +84,13 @@ function cells(statement) {
     const text = key.endsWith("_ms") ? duration(value) : value.toLocaleString("en");
     return element("span", text, !value ? "soft" : key === "errors" ? "warning" : "");
   });
-  return [element("span", [...database, element("code", highlight(statement.sql))]), ...numbers];
+  const locks = Object.entries(statement.fallbacks ?? {});
+  const remarks = [["conflicts", statement.conflicts]]
+    .concat(locks.map(([reason, times]) => [`locked for ${reason}`, times]))
+    .filter(([, times]) => Number(times) > 0)
+    .flatMap(([what, times]) => [" ", element("span", `${what}: ${times}`, "tag")]);
+  const text = element("code", highlight(statement.sql));
+  return [element("span", [...database, text, ...remarks]), ...numbers];
 }
 
 async function reset() {

@@ -1,6 +1,6 @@
 //! Sends the next segment of a session to the connection that must run it.
 
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -20,13 +20,13 @@ use runtime::outcomes::{Attempt, RequestClass, first_fault};
 use runtime::requests::{RequestError, SqlRequest, SqlResponse};
 use runtime::session::{TransactionHandle, TransactionId, TransactionState};
 use sql::{
-    ErrorCode, Execution, Plan, Program, Progress, RequestKind, Segment, StepError, StepOutcome,
-    StepResult, Stop,
+    ErrorCode, Execution, Locking, Plan, Program, Progress, RequestKind, Segment, StepError,
+    StepOutcome, StepResult, Stop,
 };
 use store::transaction::lost;
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
-type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
+pub(super) type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;
 
 impl Runner {
     pub(super) async fn dispatch(&mut self) -> Dispatched {
@@ -40,31 +40,54 @@ impl Runner {
             Some(_) => Plan::Interactive,
             None => self.segment.plan(self.stop),
         };
-        let (permission, may_commit) = match plan {
-            Plan::Read => (Permission::Query, false),
-            Plan::Interactive => (Permission::Execute, self.segment.may_commit()),
-            Plan::Batch | Plan::Vacuum => (Permission::Execute, true),
+        if held.is_none()
+            && plan == Plan::Interactive
+            && let locking @ (Locking::Deferred | Locking::Concurrent) = self.locking()
+        {
+            return Box::pin(self.begin_unlocked(locking, deadline)).await;
+        }
+        self.may_commit = match plan {
+            Plan::Read => false,
+            Plan::Interactive => self.segment.may_commit(),
+            Plan::Batch | Plan::Vacuum => true,
         };
-        self.may_commit = may_commit;
+        // Rare paths are boxed, to keep the future of every request small.
+        let work = pin!(async {
+            match (held, plan) {
+                (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
+                (None, Plan::Read) => {
+                    self.read(self.client.session_options().level, deadline)
+                        .await
+                }
+                (None, Plan::Batch) => self.write().await,
+                (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
+                (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
+            }
+        });
+        self.supervise(plan, held.is_some(), work).await
+    }
+
+    /// Awaits a segment for as long as the client has the permission, and counts its outcome.
+    pub(super) async fn supervise(
+        &self,
+        plan: Plan,
+        is_held: bool,
+        work: Pin<&mut impl Future<Output = Dispatched>>,
+    ) -> Dispatched {
+        let may_commit = self.may_commit;
+        let permission = match plan {
+            Plan::Read => Permission::Query,
+            _ => Permission::Execute,
+        };
         // `Database::run` counts the others.
         let attempt = matches!(plan, Plan::Read | Plan::Interactive).then(|| {
-            let is_write = may_commit || (held.is_none() && plan == Plan::Interactive);
+            let is_write = may_commit || (!is_held && plan == Plan::Interactive);
             let class = if is_write {
                 RequestClass::Write
             } else {
                 RequestClass::Read
             };
             self.database.outcomes().begin(class, self.timeout)
-        });
-        // Rare paths are boxed, to keep the future of every request small.
-        let work = pin!(async {
-            match (held, plan) {
-                (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
-                (None, Plan::Read) => self.read(deadline).await,
-                (None, Plan::Batch) => self.write().await,
-                (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
-                (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
-            }
         });
         let dispatched = match self.client.serve(&[permission], work).await {
             Ok(dispatched) => dispatched,
@@ -107,24 +130,31 @@ impl Runner {
         attempt.end(error);
     }
 
-    /// Runs steps on a reader of this node, once it has caught up with the leader.
-    async fn read(&self, deadline: Instant) -> Dispatched {
-        let index_key = ReadIndexKey {
-            purpose: match self.client.session_options().level {
-                SessionLevel::Linearizable => ReadPurpose::Query,
-                SessionLevel::Weak => ReadPurpose::WeakQuery,
-            },
-            caller: self.owner.caller.clone(),
-        };
-        // libSQL's clients do not try another node, so the read waits until a leader is elected.
+    /// libSQL's clients do not try another node, so this waits until a leader is elected.
+    pub(super) async fn catch_up(
+        &self,
+        purpose: ReadPurpose,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let caller = self.owner.caller.clone();
+        let index_key = ReadIndexKey { purpose, caller };
         loop {
             match catch_up_with_leader(&self.database.slot, &index_key, self.timeout, deadline)
                 .await
             {
                 Err(RequestError::LeaderNotFound) if Instant::now() < deadline => {}
-                caught_up => break caught_up?,
+                caught_up => return caught_up,
             }
         }
+    }
+
+    /// Runs steps on a reader of this node, once it has caught up with the leader.
+    pub(super) async fn read(&self, level: SessionLevel, deadline: Instant) -> Dispatched {
+        let purpose = match level {
+            SessionLevel::Linearizable => ReadPurpose::Query,
+            SessionLevel::Weak => ReadPurpose::WeakQuery,
+        };
+        self.catch_up(purpose, deadline).await?;
         let mut slot = None;
         loop {
             let replica = &self.database.slot.replica()?;
@@ -263,7 +293,7 @@ impl Runner {
     }
 
     /// How long another node may take for a segment of a transaction. That node enforces limits.
-    fn reply_timeout(&self) -> Duration {
+    pub(super) fn reply_timeout(&self) -> Duration {
         self.timeout + self.database.config().transactions.age_max
     }
 
@@ -298,15 +328,20 @@ impl Runner {
             Some(error) => StepOutcome::Failed(error.message.clone().into()),
             None => StepOutcome::Executed(Execution::default()),
         };
+        Ok((self.reply_with(outcome, true), None))
+    }
+
+    /// The reply for a first step that no connection of the session has run.
+    pub(super) fn reply_with(&self, outcome: StepOutcome, is_autocommit: bool) -> SessionReply {
         let progress = Progress {
             results: vec![StepResult {
                 outcome,
-                is_autocommit: true,
+                is_autocommit,
             }],
             state: self.segment.state,
             result_bytes: 0,
             stop: Stop::Finished,
         };
-        Ok((SessionReply::Ran(progress, None), None))
+        SessionReply::Ran(progress, None)
     }
 }

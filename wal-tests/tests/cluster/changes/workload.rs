@@ -110,7 +110,7 @@ async fn execute(node: &Incarnation, random: &mut Random) {
 
 /// Runs an interactive transaction with a savepoint, one statement per request.
 async fn interact(node: &Incarnation, random: &mut Random) -> Option<()> {
-    let mut script = vec!["BEGIN".to_owned()];
+    let mut script = vec![random.pick(&["BEGIN", "BEGIN CONCURRENT"]).to_owned()];
     script.extend(statements(random));
     script.push("SAVEPOINT part".to_owned());
     script.extend(statements(random));
@@ -135,7 +135,7 @@ async fn interact(node: &Incarnation, random: &mut Random) -> Option<()> {
             .ok()?
             .unwrap()
             .ok()?;
-        if !session.holds_write_lock() && sql != "BEGIN" {
+        if !session.is_writing() && !sql.starts_with("BEGIN") {
             break;
         }
         tokio::time::sleep(Duration::from_millis(random.number_below(10))).await;

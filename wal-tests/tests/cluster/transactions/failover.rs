@@ -19,8 +19,8 @@ fn assert_waiters_move(depose: fn(&mut InProcessCluster, usize)) {
     let (mut cluster, old) = start(no_idle_timeout);
     let [follower, other] = others(old);
     let mut holder = Connection::writing(&cluster, follower, 1);
-    let mut waiter = Connection::default();
-    let begin = waiter.send(&cluster, follower, "BEGIN");
+    let mut waiter = Connection::begin(&cluster, follower, "BEGIN");
+    let begin = waiter.send(&cluster, follower, READ);
     let write = cluster.begin(other, &["INSERT INTO t VALUES(2)"], WAIT_TIMEOUT);
     wait_transactions(&cluster, old, [1, 0, 2]);
     depose(&mut cluster, old);
@@ -67,7 +67,7 @@ fn waiter_on_deposed_leader_moves() {
         let (cluster, old) = start(no_idle_timeout);
         let mut holder = Connection::writing(&cluster, old, 1);
         let mut waiter = Connection::default();
-        let begin = waiter.send(&cluster, old, "BEGIN");
+        let begin = waiter.send(&cluster, old, "BEGIN IMMEDIATE");
         wait_transactions(&cluster, old, [1, 0, 1]);
         cluster.cut_off(old);
         let new = cluster.wait_leader_other_than(old);
@@ -86,8 +86,8 @@ fn leadership_transfer_lets_holder_finish() {
     simulated(|| {
         let (cluster, old) = start(|_| {});
         let mut holder = Connection::writing(&cluster, old, 1);
-        let mut waiter = Connection::default();
-        let begin = waiter.send(&cluster, old, "BEGIN");
+        let mut waiter = Connection::begin(&cluster, old, "BEGIN");
+        let begin = waiter.send(&cluster, old, READ);
         wait_transactions(&cluster, old, [1, 0, 1]);
         let transfer = cluster.at(old, |node| async move {
             node.admin().step_down(None, true, WAIT_TIMEOUT, None).await
@@ -135,12 +135,14 @@ fn isolated_leader_serves_no_stale_transaction() {
         let new = cluster.wait_leader_other_than(old);
         let _ = cluster.commit(new, &["INSERT INTO t VALUES(2)"]);
         assert!(run(&mut holder.clone(), "COMMIT").is_err());
-        for sql in [
-            "BEGIN",
-            "BEGIN IMMEDIATE",
-            "BEGIN TRANSACTION READONLY",
-            READ,
-        ] {
+        for begin in ["BEGIN", "BEGIN CONCURRENT"] {
+            for sql in [READ, "DELETE FROM t"] {
+                let mut client = Connection::default();
+                let outcome = run(&mut client, begin).and_then(|_| run(&mut client, sql));
+                assert_eq!(outcome, Err(ErrorCode::BUSY), "{begin}; {sql}");
+            }
+        }
+        for sql in ["BEGIN IMMEDIATE", "BEGIN TRANSACTION READONLY", READ] {
             let outcome = run(&mut Connection::default(), sql);
             assert_eq!(outcome, Err(ErrorCode::BUSY), "{sql}");
         }

@@ -66,6 +66,14 @@ impl Connection {
         client
     }
 
+    /// Opens a concurrent transaction, and runs `sql` in it.
+    #[track_caller]
+    pub(crate) fn concurrent(cluster: &InProcessCluster, node: usize, sql: &str) -> Self {
+        let mut client = Self::begin(cluster, node, "BEGIN CONCURRENT");
+        client.must(cluster, node, sql);
+        client
+    }
+
     /// Opens a transaction and inserts `n`.
     #[track_caller]
     pub(crate) fn writing(cluster: &InProcessCluster, node: usize, n: i64) -> Self {
@@ -100,7 +108,7 @@ impl Connection {
         sql: &str,
         timeout: Duration,
     ) -> Pending {
-        let request = session_request(self.0, vec![step(sql)], timeout);
+        let request = session_request(self.0.clone(), vec![step(sql)], timeout);
         cluster.at(node, |node| async move {
             let response = tokio::time::timeout(WAIT_TIMEOUT * 2, node.run_session(request)).await;
             let mut response = response.expect("the request outlived its timeout").unwrap();

@@ -144,10 +144,13 @@ fn waiters_are_bounded_in_number_and_time() {
         });
         let mut holder = Connection::writing(&cluster, leader, 1);
         let mut client = Connection::default();
-        let brief = client.send_within(&cluster, leader, "BEGIN", Duration::from_secs(1));
-        let disconnecting = client.send(&cluster, others(leader)[0], "BEGIN");
+        let brief = client.send_within(&cluster, leader, "BEGIN IMMEDIATE", Duration::from_secs(1));
+        let disconnecting = client.send(&cluster, others(leader)[0], "BEGIN IMMEDIATE");
         wait_transactions(&cluster, leader, [1, 0, 2]);
-        assert_eq!(client.run(&cluster, leader, "BEGIN"), Err(ErrorCode::BUSY));
+        assert_eq!(
+            client.run(&cluster, leader, "BEGIN IMMEDIATE"),
+            Err(ErrorCode::BUSY)
+        );
         assert!(!brief.is_finished(), "the excess BEGIN must fail at once");
         assert_eq!(client.receive(&cluster, brief), Err(ErrorCode::BUSY));
         assert!(client.is_autocommit());
@@ -155,7 +158,7 @@ fn waiters_are_bounded_in_number_and_time() {
         sleep(Duration::from_secs(1));
         // Both slots are free again, and neither former waiter gets the lock.
         let begins = [1, 2].map(|waiting| {
-            let begin = client.send(&cluster, leader, "BEGIN");
+            let begin = client.send(&cluster, leader, "BEGIN IMMEDIATE");
             sleep(Duration::from_millis(100));
             wait_transactions(&cluster, leader, [1, 0, waiting]);
             begin

@@ -104,7 +104,7 @@ fn checkpoints_run_between_back_to_back_transactions() {
         let (cluster, leader) = start(|options| options.database.checkpoint_wal_bytes = limit);
         let _ = cluster.commit(leader, &["CREATE TABLE padding(v)"]);
         let first = cluster.status(leader).last_log_index;
-        let mut holder = Connection::begin(&cluster, leader, "BEGIN");
+        let mut holder = Connection::begin(&cluster, leader, "BEGIN IMMEDIATE");
         // The next transaction is always waiting, so the write lock is never free.
         for _ in 0..60 {
             let next = Connection::default().send(&cluster, leader, "BEGIN IMMEDIATE");
@@ -123,7 +123,7 @@ fn checkpoints_run_between_back_to_back_transactions() {
     });
 }
 
-/// A client that loses its node after BEGIN leaves a read transaction on the leader.
+/// A client that loses its node after a query leaves a read transaction on the leader.
 #[test]
 #[ignore = "long: cargo test-all"]
 fn requested_checkpoint_ends_only_abandoned_readers() {
@@ -137,6 +137,7 @@ fn requested_checkpoint_ends_only_abandoned_readers() {
             cluster.join(task).map_err(|error| error.to_string())
         };
         let mut client = Connection::begin(&cluster, others(leader)[0], "BEGIN");
+        client.must(&cluster, leader, READ);
         let _ = cluster.commit(leader, &["INSERT INTO t VALUES(1)"]);
         wait_transactions(&cluster, leader, [0, 1, 0]);
         for _ in 0..2 {

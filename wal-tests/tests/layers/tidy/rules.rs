@@ -6,7 +6,8 @@ use super::source::Source;
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const REPLICA_LAYERS: [&str; 20] = [
+const REPLICA_LAYERS: [&str; 21] = [
+    "contention",
     "own_queries",
     "forwarding",
     "restore",

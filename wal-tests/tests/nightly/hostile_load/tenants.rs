@@ -17,12 +17,14 @@ use super::{
 
 const HOSTILE: usize = 20;
 const ORDINARY: usize = 10;
+const BEGINS: [&str; 2] = ["BEGIN", "BEGIN CONCURRENT"];
 
 /// Returns a request that takes a resource which databases share.
 fn greedy_request(random: &mut Random) -> (String, String) {
     let post = |path: &str, body: Value| (format!("POST {path}"), body.to_string());
+    let begin = random.pick(&BEGINS);
     let left_open = |statements: Vec<String>| {
-        let mut requests = vec![execute_request("BEGIN", &[])];
+        let mut requests = vec![execute_request(begin, &[])];
         requests.extend(statements.iter().map(|sql| execute_request(sql, &[])));
         post("/v2/pipeline", json!({ "requests": requests }))
     };
@@ -117,7 +119,7 @@ fn ordinary_round(address: &str, token: &str, number: usize) {
         .with_timeout(TIMEOUT / 2)
         .with_client_timeout(TIMEOUT);
     let statements = [
-        "BEGIN",
+        BEGINS[number % 2],
         "INSERT INTO t(v) VALUES('')",
         "SELECT count(*) FROM t",
         "COMMIT",

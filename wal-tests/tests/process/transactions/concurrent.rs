@@ -1,0 +1,128 @@
+//! BEGIN CONCURRENT: the option, the fallbacks to the lock, and what ends such a transaction.
+
+use serde_json::{Value, json};
+use wal_tests::databases::{api, at, create};
+
+use super::{Connection, client, listed, start};
+use crate::security::raw::send;
+use crate::security::users::{UsersFile, user};
+
+const BEGIN: &str = "BEGIN CONCURRENT";
+const ADD: &str = "INSERT INTO t VALUES(1)";
+const COUNT: &str = "SELECT count(*) FROM t";
+
+#[test]
+fn option_of_a_user_or_a_token_overrides_begin() {
+    let mut ann = user("ann", &["all"]);
+    ann["libsql_concurrent"] = json!(true);
+    let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, ann]));
+    let cluster = start(1, &["-auth", file.text()]);
+    create(cluster.address(0), "acme");
+    let path = "/acme/auth/tokens?libsql_concurrent=true";
+    let token = api(cluster.address(0), "POST", path, &json!({})).expect_json();
+    let mut tenant = Connection::new(&cluster, 0);
+    tenant.address = at(cluster.address(0), "acme");
+    tenant.stream = tenant.stream.with_token(token["jwt"].as_str().unwrap());
+    for mut one in [Connection::new(&cluster, 0).with_user("ann"), tenant] {
+        let mut other = one.clone();
+        one.run(&["CREATE TABLE t(v)", "BEGIN", ADD]);
+        other.run_together(&["BEGIN IMMEDIATE", ADD]);
+        one.run(&["COMMIT"]);
+        other.run(&["COMMIT"]);
+        assert_eq!(one.rows(COUNT), json!([[2]]));
+    }
+}
+
+#[test]
+fn statistics_explain_fallbacks_and_conflicts() {
+    let cluster = start(2, &[]);
+    let [mut stream, mut other] = [1, 0].map(|node| Connection::new(&cluster, node));
+    stream.run(&[
+        "CREATE TABLE t(v)",
+        r#"CREATE TABLE "a b"(id INTEGER PRIMARY KEY)"#,
+    ]);
+    let long = format!("SELECT length('{}')", "a".repeat(40_000));
+    let cases = [
+        (r#"INSERT INTO main."a b" VALUES(NULL)"#, "automatic_id"),
+        ("CREATE TABLE u(v)", "schema_or_pragma"),
+        ("SELECT zeroblob(1000000)", "large_result"),
+        (&long, "long_transaction"),
+    ];
+    for (sql, _) in cases {
+        stream.run(&[BEGIN, ADD]);
+        let mut outdated = stream.clone();
+        stream.run(&[sql]);
+        assert_eq!(listed(&cluster, 0, &[]).len(), 1, "{sql}");
+        stream.run(&["COMMIT"]);
+        outdated.run(&["COMMIT"]);
+    }
+    stream.run(&[BEGIN]);
+    assert_eq!(stream.rows(COUNT), json!([[4]]));
+    let ids = [ADD, "INSERT INTO [a b] VALUES(7)"]
+        .map(|sql| stream.execute(sql).unwrap().last_insert_rowid);
+    assert_eq!(ids, [None, Some(7)]);
+    other.run(&[ADD]);
+    assert!(stream.fails("COMMIT", "SQLITE_BUSY").contains(COUNT));
+
+    let body = send(cluster.address(0), "GET /statistics", &[]).body;
+    let body: Value = serde_json::from_slice(&body).unwrap();
+    let all = body["statements"].as_array().unwrap();
+    for (_, reason) in cases {
+        assert!(
+            all.iter().any(|it| it["fallbacks"][reason] == 1),
+            "{reason}: {body}"
+        );
+    }
+    let count = all.iter().find(|it| it["sql"] == COUNT).unwrap();
+    assert_eq!([&count["calls"], &count["conflicts"]], [1, 1]);
+}
+
+#[test]
+fn request_with_commit_ends_the_transaction_once() {
+    let mut cluster = start(2, &[]);
+    let mut stream = Connection::new(&cluster, 1);
+    stream.run(&[
+        "CREATE VIRTUAL TABLE t USING fts5(v)",
+        "CREATE TABLE u(id TEXT PRIMARY KEY, parent REFERENCES u DEFERRABLE INITIALLY DEFERRED)",
+    ]);
+    for begin in [BEGIN, "BEGIN"] {
+        stream.run(&[begin]);
+        let mut resending = stream.clone();
+        assert_eq!(stream.codes(&[ADD, "COMMIT", ADD]), ["ok"; 3]);
+        assert_eq!(
+            resending.codes(&[ADD, "COMMIT", ADD]),
+            ["ok", "ok", "OUTCOME_UNKNOWN"]
+        );
+    }
+    stream.run(&[BEGIN, ADD, "INSERT INTO u VALUES('a', 'missing')"]);
+    let mut outdated = stream.clone();
+    stream.fails("COMMIT", "SQLITE_CONSTRAINT");
+    stream.fails(ADD, "SQLITE_ERROR");
+    assert_eq!(
+        outdated.codes(&["DELETE FROM u", "COMMIT"]),
+        ["OUTCOME_UNKNOWN"; 2]
+    );
+
+    stream.run(&["ROLLBACK", BEGIN, ADD, "INSERT INTO u VALUES('a', NULL)"]);
+    stream.fails(
+        "INSERT OR ROLLBACK INTO u VALUES('a', NULL)",
+        "SQLITE_CONSTRAINT",
+    );
+    assert!(stream.is_autocommit());
+    assert_eq!(stream.rows("SELECT count(*) FROM t('1')"), json!([[4]]));
+    cluster.assert_identical();
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn load_ends_a_concurrent_transaction() {
+    let cluster = start(1, &[]);
+    let mut stream = Connection::new(&cluster, 0);
+    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    let backup = client().download(cluster.address(0), "/db/backup").unwrap();
+    let url = format!("http://{}/db/load?replace=true", cluster.address(0));
+    ureq::post(url).send(&backup.bytes[..]).unwrap();
+    assert!(stream.fails("COMMIT", "SQLITE_BUSY").contains("loaded"));
+    stream.run(&[BEGIN, ADD, "COMMIT"]);
+    assert_eq!(stream.rows(COUNT), json!([[1]]));
+}
