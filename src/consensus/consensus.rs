@@ -203,7 +203,7 @@ impl Consensus {
     /// Whether Raft regards this node as the leader, and a quorum has replied within the lease.
     pub(crate) fn leads_quorum(&self) -> bool {
         let leader = self.raft.metrics().borrow_watched().vote.leader_id;
-        self.raft.is_leader() && self.has_lease(leader)
+        self.raft.is_leader() && self.has_lease(leader, self.election_timeout)
     }
 
     /// The arrival times of the leader's messages.
@@ -257,17 +257,25 @@ impl Consensus {
 
     /// This node's leader id, if it is the leader and its lease is valid.
     pub fn leader_id_if_leased(&self) -> Option<LeaderId> {
-        self.leading().filter(|leader| self.has_lease(*leader))
+        self.leading()
+            .filter(|leader| self.has_lease(*leader, self.election_timeout))
+    }
+
+    /// Like [`Self::leader_id_if_leased`], with the margin that a weak read needs.
+    pub fn leader_id_for_weak_read(&self) -> Option<LeaderId> {
+        let lease = self.health.host.read_lease(self.election_timeout);
+        self.leading()
+            .filter(|leader| self.has_lease(*leader, lease))
     }
 
     /// Whether a quorum has replied within the lease. This is how a partitioned leader is detected.
-    fn has_lease(&self, leader: LeaderId) -> bool {
+    fn has_lease(&self, leader: LeaderId, lease: Duration) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let lease = if mutants::is(Bug::LeaseNeverExpires) {
             Duration::MAX
         } else {
-            self.election_timeout
+            lease
         };
         if mutants::is(Bug::AcknowledgedByIndex) {
             let acked = metrics.last_quorum_acked;

@@ -132,7 +132,7 @@ impl Reads {
 
     /// Whether the local database may exceed the staleness bound.
     fn is_stale(&self, limit: Freshness) -> bool {
-        if limit.max.is_zero() || self.consensus.leader_id_if_leased().is_some() {
+        if limit.max.is_zero() || self.consensus.leader_id_for_weak_read().is_some() {
             return false;
         }
         let within = |age: Option<Duration>| age.is_some_and(|age| age <= limit.max);
@@ -245,7 +245,7 @@ impl Reads {
         let raft_index = match level {
             Level::None => None,
             Level::Weak => {
-                leader = self.consensus.leader_id_if_leased();
+                leader = self.consensus.leader_id_for_weak_read();
                 if leader.is_none() {
                     return Err(LeaderError::NotLeader);
                 }
@@ -264,7 +264,7 @@ impl Reads {
         self.applied(index_min, deadline).await?;
         let reply = self.read(program, deadline).await?;
         // Comparing leader ids also detects a node that was deposed and re-elected during the read.
-        if level == Level::Weak && self.consensus.leader_id_if_leased() != leader {
+        if level == Level::Weak && self.consensus.leader_id_for_weak_read() != leader {
             return Err(LeaderError::NotLeader);
         }
         Ok((reply, raft_index))
@@ -394,7 +394,7 @@ impl Reads {
         let committed = self.committed().await;
         let leased = self
             .consensus
-            .leader_id_if_leased()
+            .leader_id_for_weak_read()
             .map(|leader| (leader.term, leader.node_id));
         committed
             .filter(|committed| Some((committed.term, committed.node)) == leased)

@@ -22,6 +22,7 @@ pub struct HostHealth {
     inline_reads: Mutex<usize>,
     inline_read_ended: Condvar,
     downloads: Mutex<Vec<Weak<Mutex<String>>>>,
+    shortest_election_timeout: Mutex<Option<Duration>>,
 }
 
 /// Counts a query that runs on a worker thread of an async runtime.
@@ -47,6 +48,21 @@ impl HostHealth {
         let downloads = self.downloads.lock();
         let running = downloads.iter().filter_map(Weak::upgrade);
         running.map(|progress| progress.lock().clone()).collect()
+    }
+
+    /// Records the shortest election timeout that any voter has reported.
+    pub fn set_shortest_election_timeout(&self, timeout: Option<Duration>) {
+        *self.shortest_election_timeout.lock() = timeout;
+    }
+
+    /// For how long after a heartbeat no voter helps to elect another leader, by this node's clock,
+    /// even if that runs a tenth slower than theirs.
+    pub fn read_lease(&self, election_timeout: Duration) -> Duration {
+        let shortest = self
+            .shortest_election_timeout
+            .lock()
+            .unwrap_or(election_timeout);
+        shortest.min(election_timeout) * 9 / 10
     }
 
     /// The calls to the disk that have not returned.

@@ -76,15 +76,17 @@ impl Reporter {
 
     /// Fetches the reports of all nodes, including this one.
     pub(crate) async fn poll(&self) -> Arc<NodeList> {
-        self.nodes.poll(self.report()).await
+        let nodes = self.nodes.poll(self.report()).await;
+        let voters = nodes.0.values().filter(|node| node.member.voter);
+        let timeouts = voters.filter_map(|node| node.report.election_timeout);
+        self.default
+            .group()
+            .set_shortest_election_timeout(timeouts.min());
+        nodes
     }
 
-    /// Polls the nodes once per second, if there is an archive or a catalog. Runs until the host
-    /// closes.
+    /// Polls the nodes once per second. Runs until the host closes.
     pub(crate) async fn keep_polling(self: Arc<Self>) {
-        if !self.default.config().is_archived {
-            self.default.group().wait_catalog(None).await;
-        }
         loop {
             self.poll().await;
             Timer::Health.wait().await;
@@ -241,6 +243,7 @@ impl Reporter {
             draining: draining.keys().cloned().collect(),
             has_inventory: self.inventory.is_taken(),
             problems: Vec::new(),
+            election_timeout: Some(self.default.config().election_timeout()),
         }
     }
 }

@@ -328,6 +328,9 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<DatabaseProblem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveView>,
+    /// Release 0.4 does not send this or any later field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) election_timeout: Option<Duration>,
 }
 
 /// What a node knows about its replicas at the time of a request for the status.

@@ -264,6 +264,11 @@ impl<'a> Group<'a> {
         }
     }
 
+    /// Shortens the lease behind the weak reads of all databases to that of another voter.
+    pub fn set_shortest_election_timeout(self, timeout: Option<Duration>) {
+        self.slot.health.host.set_shortest_election_timeout(timeout);
+    }
+
     /// Stands for election after `delay`, unless a leader appears. Returns at once.
     pub fn campaign(self, delay: Duration) {
         if let Some(replica) = self.slot.cell.get() {
