@@ -17,6 +17,10 @@ pub(crate) struct MemberFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) raft_non_voter: bool,
+    /// From 0 to 255. Leaders hand over to a healthy voter with a higher value, so give the highest
+    /// to the nodes near the application.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    leader_priority: u8,
     /// Never start an empty cluster: a node without data joins or restores. Set this on every node
     /// once the cluster runs, so that missing volumes do not look like a first start.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
@@ -51,6 +55,7 @@ pub(crate) struct MemberFlags {
 impl MemberFlags {
     /// Copies the flags into the node's options.
     pub(crate) fn apply(&self, host: &mut HostConfig) {
+        host.leader_priority = self.leader_priority;
         host.database.replica = self.raft_non_voter;
         host.database.is_move_confirmed = self.confirm_move;
         host.database.cluster_exists = self.cluster_exists;

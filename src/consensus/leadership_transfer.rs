@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
 
 use crate::add_member::MemberChanges;
 use crate::consensus::Consensus;
@@ -32,7 +33,8 @@ pub trait TransferHooks: Send + Sync {
     fn needs_log_up_to(&self, index: u64) -> bool;
 
     /// Ends whatever holds the write lock, well before `deadline`. New writes are already paused.
-    fn release_write_lock(&self, deadline: Instant) -> BoxFuture<'_, ()>;
+    /// Returns `false` if that needs a rollback, and the caller does not allow one.
+    fn release_write_lock(&self, deadline: Instant, may_abort: bool) -> BoxFuture<'_, bool>;
 }
 
 /// Pauses writes. Dropping the guard resumes them unless `kept` is set.
@@ -71,6 +73,7 @@ pub struct LeadershipTransfer {
     in_flight: Arc<InFlight>,
     resignation: Arc<Resignation>,
     hooks: Arc<dyn TransferHooks>,
+    moved_term: Mutex<Option<u64>>,
 }
 
 impl LeadershipTransfer {
@@ -94,6 +97,7 @@ impl LeadershipTransfer {
             in_flight: Arc::clone(&store.in_flight),
             resignation: Resignation::new(env, consensus, progress),
             hooks: Arc::clone(hooks),
+            moved_term: Mutex::default(),
         })
     }
 
@@ -116,6 +120,43 @@ impl LeadershipTransfer {
             return Ok(());
         }
         transfer.await?
+    }
+
+    /// Like [`Self::step_down`], for an operator, whose choice outranks `-leader-priority`.
+    pub async fn move_leader(
+        self: &Arc<Self>,
+        to: Option<String>,
+        wait: bool,
+        timeout: Duration,
+    ) -> Result<(), StepDownError> {
+        let (term, _) = self.consensus.leader_view().vote;
+        self.step_down(to, wait, timeout).await?;
+        *self.moved_term.lock() = Some(self.consensus.leader_view().vote.0.max(term + 1));
+        Ok(())
+    }
+
+    /// The term that began with the last [`Self::move_leader`].
+    pub fn moved_term(&self) -> Option<u64> {
+        *self.moved_term.lock()
+    }
+
+    /// Transfers leadership to the named voter, unless that lags or a transaction stays open.
+    pub async fn offer(&self, name: &str) -> Result<(), StepDownError> {
+        let to = self.successor(Some(name))?;
+        self.progress.refresh().await;
+        // A new leader serves nothing until it has applied its log.
+        let progress = self.progress.progress_of(to);
+        if progress.is_none_or(|progress| progress.lag_entries > NEAR_ENTRIES) {
+            return Ok(());
+        }
+        match self.transfer(Some(name), WRITE_PAUSE_MAX, false).await {
+            Ok(leader) if leader != to => Err(StepDownError::ElectionTimeout),
+            Err(error @ (StepDownError::CatchUpTimeout | StepDownError::ElectionTimeout)) => {
+                Err(error)
+            }
+            // The other errors precede the transfer, and have cost little.
+            _ => Ok(()),
+        }
     }
 
     /// Transfers leadership before shutdown if another voter is responsive, so that the cluster
@@ -192,7 +233,7 @@ impl LeadershipTransfer {
         let transferred = if disk.is_unresponsive() {
             self.resignation.resign().await
         } else {
-            match self.transfer(name.as_deref(), timeout).await {
+            match self.transfer(name.as_deref(), timeout, true).await {
                 // The in-flight proposal is waiting for this node's disk.
                 Err(StepDownError::CatchUpTimeout) if disk.is_stalled() => {
                     self.resignation.resign().await
@@ -212,7 +253,12 @@ impl LeadershipTransfer {
     }
 
     /// Returns the Raft id of the next leader, which may not be the intended one.
-    async fn transfer(&self, name: Option<&str>, timeout: Duration) -> Result<u64, StepDownError> {
+    async fn transfer(
+        &self,
+        name: Option<&str>,
+        timeout: Duration,
+        may_abort: bool,
+    ) -> Result<u64, StepDownError> {
         let deadline = Instant::now() + timeout;
         // Wait for any membership change to finish.
         let change_lock =
@@ -259,7 +305,9 @@ impl LeadershipTransfer {
             metrics.vote.leader_id.term
         };
         let mut pause = WritePause::new(&self.consensus, term);
-        self.hooks.release_write_lock(deadline).await;
+        if !self.hooks.release_write_lock(deadline, may_abort).await {
+            return Err(StepDownError::ChangeInProgress);
+        }
         let pause_max = WRITE_PAUSE_MAX + self.health.disk.sync_time() * 2;
         let pause_deadline = deadline.min(Instant::now() + pause_max);
         while self.in_flight.is_active() || behind(0) {
@@ -269,6 +317,11 @@ impl LeadershipTransfer {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         pause.kept = true;
+        self.elect(to, term, deadline).await
+    }
+
+    /// Has a successor with the whole log stand for election, and waits for the next leader.
+    async fn elect(&self, to: u64, term: u64, deadline: Instant) -> Result<u64, StepDownError> {
         self.consensus.contact().record_transfer();
         tracing::info!(
             successor = self.consensus.name_of(to),

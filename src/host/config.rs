@@ -36,6 +36,8 @@ pub struct HostConfig {
     pub credential_store: Option<Arc<dyn CredentialStore>>,
     /// The values that all voters must share, by the name that the status shows.
     pub compared_settings: BTreeMap<String, String>,
+    /// Leaders hand over to a healthy voter with a higher value.
+    pub leader_priority: u8,
     /// The maximum number of reader threads.
     pub readers: usize,
     /// The number of threads for Raft and QUIC.
@@ -96,6 +98,7 @@ impl HostConfig {
             sockets: Arc::new(SystemSockets),
             credential_store: None,
             compared_settings: BTreeMap::new(),
+            leader_priority: 0,
             readers: memory.readers(),
             raft_threads: RAFT_THREADS,
             bulk_threads: 1,

@@ -12,6 +12,7 @@ pub(crate) mod inventory;
 pub(crate) mod machine;
 pub(crate) mod open_replica;
 pub(crate) mod opener;
+pub(crate) mod priority;
 pub(crate) mod reporter;
 pub(crate) mod scan;
 pub(crate) mod sleep;

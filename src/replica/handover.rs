@@ -44,18 +44,24 @@ impl TransferHooks for Handover {
 
     /// Gives the transaction that holds the write lock a share of the remaining time to finish, and
     /// then rolls it back. The pause costs other writers nothing, since they wait for it anyway.
-    fn release_write_lock(&self, deadline: Instant) -> BoxFuture<'_, ()> {
+    fn release_write_lock(&self, deadline: Instant, may_abort: bool) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let share = deadline.saturating_duration_since(Instant::now()) / 2;
             let until = Instant::now() + share.min(self.transactions.limits.idle_timeout);
             self.mounts.recall_lock(until).await;
+            if !may_abort && self.mounts.lock_holder().is_some() {
+                return false;
+            }
             while let Some(holder) = self.transactions.lock_holder() {
                 if Instant::now() >= until {
-                    holder.abort(lost("leadership is being transferred"));
-                    return;
+                    if may_abort {
+                        holder.abort(lost("leadership is being transferred"));
+                    }
+                    return may_abort;
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            true
         })
     }
 }

@@ -131,12 +131,23 @@ impl Transaction {
         })
     }
 
+    /// Whether the transaction can never write, and so does not depend on the leader.
+    pub fn is_read_only(&self) -> bool {
+        self.with_location(|location| {
+            matches!(
+                location,
+                Location::Reader(ReadTransaction { base: None, .. })
+            )
+        })
+    }
+
     /// Whether the owner still has the permission for a transaction of this kind.
     pub(crate) fn is_permitted(&self) -> bool {
-        let permission = self.with_location(|location| match location {
-            Location::Reader(ReadTransaction { base: None, .. }) => Permission::Query,
-            _ => Permission::Execute,
-        });
+        let permission = if self.is_read_only() {
+            Permission::Query
+        } else {
+            Permission::Execute
+        };
         let client = self.client.as_ref();
         client.is_none_or(|client| client.permits(&[permission]))
     }

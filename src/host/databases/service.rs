@@ -25,6 +25,7 @@ use crate::lifecycle::eviction::{Policy, SleepReason};
 use crate::lifecycle::inventory::Inventory;
 use crate::lifecycle::machine::Event;
 use crate::lifecycle::opener::Opener;
+use crate::lifecycle::priority;
 use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::scan::scan;
 use crate::lifecycle::sleep::Sleep;
@@ -218,6 +219,9 @@ impl Databases {
             .spawn("drive the replicas", driver.run(jobs));
         tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
         tasks.spawn("poll nodes", reporter.keep_polling());
+        let prioritizing =
+            priority::follow(default.clone(), Arc::clone(&nodes), Arc::clone(&table));
+        tasks.spawn("follow leader priorities", prioritizing);
         tasks.spawn("compare archives", Arc::clone(&reviewer).compare_views());
         tasks.spawn("save the location", save_location(default.clone()));
         tasks.spawn("log the promises", assessor.log_changes());

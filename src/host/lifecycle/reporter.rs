@@ -1,6 +1,7 @@
 //! Builds the report and the evidence that this node gives the others, and collects their reports.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use tokio::time::Instant;
 use super::eviction::Activity;
 use super::inventory::Inventory;
 use super::machine::{Condition, State};
+use super::priority::moved_terms;
 use super::table::{ReplicaTable, ReplicaView};
 use crate::catalog::DEFAULT_NAME;
 use crate::catalog::store::CatalogStore;
@@ -35,6 +37,7 @@ pub(crate) struct Reporter {
     default_history: Mutex<History>,
     operations: Option<Arc<dyn Operations>>,
     zone: Option<String>,
+    leader_priority: Option<NonZeroU8>,
     replicas: usize,
     users: Option<Arc<dyn CredentialStore>>,
     settings: BTreeMap<String, String>,
@@ -59,6 +62,7 @@ impl Reporter {
             inventory: Arc::clone(inventory),
             default_history: Mutex::default(),
             operations: config.databases.operations.clone(),
+            leader_priority: NonZeroU8::new(config.leader_priority),
             zone: config.databases.zone.clone(),
             replicas: config.databases.replicas,
             users: config.credential_store.clone(),
@@ -243,6 +247,8 @@ impl Reporter {
             draining: draining.keys().cloned().collect(),
             has_inventory: self.inventory.is_taken(),
             problems: Vec::new(),
+            leader_priority: self.leader_priority,
+            moved_terms: moved_terms(&self.default, &self.table),
             election_timeout: Some(self.default.config().election_timeout()),
         }
     }

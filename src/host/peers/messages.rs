@@ -4,6 +4,7 @@
 //! `Result` with a [`DatabaseError`], are the JSON that their types derive.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU8;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -331,6 +332,12 @@ pub(crate) struct Report {
     /// Release 0.4 does not send this or any later field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) election_timeout: Option<Duration>,
+    /// The node's `-leader-priority`, unless that is zero.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) leader_priority: Option<NonZeroU8>,
+    /// The terms that began when an operator moved a leadership away from this node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) moved_terms: BTreeMap<GroupId, u64>,
 }
 
 /// What a node knows about its replicas at the time of a request for the status.

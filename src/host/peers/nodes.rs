@@ -1,5 +1,6 @@
 //! The members of the cluster, what each has last reported, and requests to them.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,6 +46,14 @@ impl NodeList {
 
     pub(crate) fn has_slow_disk(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|node| node.has_slow_disk)
+    }
+
+    pub(crate) fn leader_priority(&self, name: &str) -> u8 {
+        let priority = self
+            .0
+            .get(name)
+            .and_then(|node| node.report.leader_priority);
+        priority.map_or(0, u8::from)
     }
 
     /// Extends a timeout for opening replicas or electing their leader while any disk is slow.
@@ -101,6 +110,7 @@ impl NodeList {
                 !self.is_reachable(name),
                 !self.is_healthy(name),
                 self.has_slow_disk(name),
+                Reverse(self.leader_priority(name)),
                 uuid.hash_with(name),
             )
         });

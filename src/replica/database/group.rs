@@ -337,6 +337,39 @@ impl<'a> Group<'a> {
         })
     }
 
+    /// Transfers leadership to the named member if that member is current, and no work is lost.
+    /// Otherwise does nothing.
+    ///
+    /// # Errors
+    ///
+    /// Writes were paused, but the member has not become the leader.
+    pub fn offer_leadership(self, to: &'a str) -> BoxFuture<'a, Result<(), RequestError>> {
+        Box::pin(async move {
+            let Some(replica) = self.slot.cell.get() else {
+                return Ok(());
+            };
+            let writers = replica.store.transactions.all().into_iter();
+            let writers = writers
+                .filter(|open| !open.is_read_only())
+                .map(|open| open.since);
+            let oldest = writers.chain(replica.writes.activity().batch_since).min();
+            if replica.loads.is_running() || oldest.is_some_and(|at| at.elapsed() > LONG_WRITE) {
+                return Ok(());
+            }
+            let offering = replica.group.leadership_transfer.offer(to);
+            let offered = replica.env.tasks.adopt("offer leadership", offering).await;
+            offered
+                .unwrap_or(Ok(()))
+                .map_err(|error| LeaderError::from(error).into_request_error())
+        })
+    }
+
+    /// The term that began when an operator last moved the leadership away from this replica.
+    #[must_use]
+    pub fn moved_term(self) -> Option<u64> {
+        self.slot.cell.get()?.group.leadership_transfer.moved_term()
+    }
+
     /// Verifies and repairs the files of this replica, and adds what was wrong to `found`.
     ///
     /// # Errors
@@ -430,3 +463,6 @@ fn member_of(status: &MemberStatus) -> Member {
         },
     }
 }
+
+/// A write that has been open for this long is unlikely to end during a brief pause.
+const LONG_WRITE: Duration = Duration::from_secs(1);

@@ -205,8 +205,12 @@ impl Replica {
                 self.complete(Box::pin(removal)).await
             }
             Operation::StepDown { to, wait } => {
-                let left =
-                    Box::pin(self.group.leadership_transfer.step_down(to, wait, timeout)).await;
+                let left = Box::pin(
+                    self.group
+                        .leadership_transfer
+                        .move_leader(to, wait, timeout),
+                )
+                .await;
                 left.map(|()| OperationResult::Change)
                     .map_err(LeaderError::from)
             }

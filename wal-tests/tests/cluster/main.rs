@@ -25,6 +25,7 @@ mod members;
 mod named;
 mod no_leader;
 mod partition;
+mod priority;
 mod reads;
 mod settings;
 mod shutdown;
