@@ -271,7 +271,6 @@ impl Tail {
 
     /// Adds the new frames to the WAL-index, one region at a time (`walIndexAppend`).
     fn index_frames(&self, pages: &[(PageNumber, PageHash)]) -> Result<(), Error> {
-        let mut copy = Box::new([0; index::REGION_BYTES]);
         let mut frame = self.header.frame_max + 1;
         let mut left = pages;
         while !left.is_empty() {
@@ -282,24 +281,30 @@ impl Tail {
                 .main
                 .region(first.region)
                 .map_err(failed("map the WAL-index"))?;
-            region.read(0, &mut *copy);
-            if !first.is_first() && index::is_occupied(&copy, first) {
-                // A writer crashed after indexing frames but before publishing them.
-                index::clean_up(&mut copy, frame - 1);
+            if first.is_first() || region.word(first.page_offset()) != 0 {
+                let mut copy = Box::new([0; index::REGION_BYTES]);
+                if !first.is_first() {
+                    // A writer crashed after indexing frames but before publishing them.
+                    region.read(0, &mut *copy);
+                    index::clean_up(&mut copy, frame - 1);
+                }
+                let begin = index::page_numbers_offset(first.region);
+                region.write(begin, &copy[begin..]);
             }
             for (page, _) in here {
-                index::append(&mut copy, region_of_frame(frame), *page).map_err(|error| {
+                let read = |offset| region.word(offset);
+                let words = index::words_of_entry(read, region_of_frame(frame), *page);
+                let words = words.map_err(|error| {
                     tracing::error!(%error, "the WAL-index is corrupt");
                     failed("add a frame to the WAL-index")(ResultCode(
                         libsqlite3_sys::SQLITE_CORRUPT,
                     ))
                 })?;
+                for (offset, value) in words {
+                    region.set_word(offset, value);
+                }
                 frame += 1;
             }
-            // Write the page numbers first: a reader that follows a hash slot must find one.
-            let begin = index::page_numbers_offset(first.region);
-            region.write(begin, &copy[begin..index::HASH_TABLE_OFFSET]);
-            region.write(index::HASH_TABLE_OFFSET, &copy[index::HASH_TABLE_OFFSET..]);
             left = rest;
         }
         Ok(())

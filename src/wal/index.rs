@@ -274,20 +274,37 @@ pub fn append(
     if location.is_first() {
         region[page_numbers_offset(location.region)..].fill(0);
     }
+    for (offset, value) in words_of_entry(|offset| u32_at(region, offset), location, page)? {
+        put_u32(region, offset, value);
+    }
+    Ok(())
+}
+
+/// Returns the offsets and the new values of the two words that [`append`] changes in a region that
+/// needs no clearing. The page number comes first: a reader that follows a hash slot must find one.
+/// `word` is as for [`lookup_words`].
+///
+/// # Errors
+///
+/// As for [`append`].
+pub fn words_of_entry(
+    word: impl Fn(usize) -> u32,
+    location: IndexLocation,
+    page: PageNumber,
+) -> Result<[(usize, u32); 2], WalError> {
     let mut slot = hash(page);
-    let mut collisions_left = location.entry;
-    while u16_at(region, hash_slot_offset(slot)) != 0 {
-        // Each earlier entry takes one slot, so no chain is longer than their number.
-        if collisions_left == 0 {
-            return Err(hash_table_full());
+    // Each earlier entry takes one slot, so no chain is longer than their number.
+    for _ in 0..=location.entry {
+        let offset = hash_slot_offset(slot & !1);
+        let pair = word(offset);
+        let shift = slot % 2 * 16;
+        if pair & (0xffff << shift) == 0 {
+            let filled = pair | (u32::from(location.entry) << shift);
+            return Ok([(location.page_offset(), page.number()), (offset, filled)]);
         }
-        collisions_left -= 1;
         slot = next_probe(slot);
     }
-    put_u32(region, location.page_offset(), page.number());
-    let offset = hash_slot_offset(slot);
-    region[offset..offset + 2].copy_from_slice(&location.entry.to_le_bytes());
-    Ok(())
+    Err(hash_table_full())
 }
 
 /// Returns the last frame in this region, up to `frame_max`, that holds the page. Search the
