@@ -12,10 +12,15 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 
 /// Encodes a message, or returns `None` as soon as it exceeds `bytes_max`.
 pub fn encode_within<T: Serialize>(message: &T, bytes_max: usize) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; bytes_max];
-    let length = bincode::serde::encode_into_slice(message, &mut bytes, CONFIG).ok()?;
-    bytes.truncate(length);
-    Some(bytes)
+    // Most messages are short, and clearing the whole buffer would take longer than encoding them.
+    [bytes_max.min(512), bytes_max]
+        .into_iter()
+        .find_map(|capacity| {
+            let mut bytes = vec![0; capacity];
+            let length = bincode::serde::encode_into_slice(message, &mut bytes, CONFIG).ok()?;
+            bytes.truncate(length);
+            Some(bytes)
+        })
 }
 
 /// Why a control message could not be decoded.
