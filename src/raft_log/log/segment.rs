@@ -6,6 +6,7 @@
 //! half as long.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -189,12 +190,8 @@ impl Segment {
             .create(TEMPORARY_NAME)
             .map_err(|source| io("create", source))?;
         let length = preallocate_bytes.min(capacity).max(HEADER_BYTES as u64);
-        let mut bytes = head;
-        bytes.resize(
-            usize::try_from(length).expect("the preallocation size fits in usize"),
-            0,
-        );
-        file.write_all_at(&bytes, 0)
+        file.write_all_at(&head, 0)
+            .and_then(|()| write_zeros(&*file, head.len() as u64..length))
             .map_err(|source| io("write", source))?;
         file.sync_data().map_err(|source| io("sync", source))?;
         files
@@ -272,15 +269,24 @@ impl Segment {
             return Ok(());
         }
         let more = step.min(self.capacity - self.length);
-        let zeros = vec![0; usize::try_from(more).expect("the preallocation size fits in usize")];
         let file = &self.shared.file;
-        let written = file.write_all_at(&zeros, self.length);
+        let written = write_zeros(&**file, self.length..self.length + more);
         written.map_err(|source| self.shared.io("write", source))?;
         file.sync_data()
             .map_err(|source| self.shared.io("sync", source))?;
         self.length += more;
         Ok(())
     }
+}
+
+/// Writes in pieces, because Linux caches a write in a folio of its size, and walks the whole folio
+/// whenever a part of it is synced.
+fn write_zeros(file: &dyn File, range: Range<u64>) -> io::Result<()> {
+    static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
+    range.clone().step_by(ZEROS.len()).try_for_each(|offset| {
+        let left = usize::try_from(range.end - offset).unwrap_or(usize::MAX);
+        file.write_all_at(&ZEROS[..left.min(ZEROS.len())], offset)
+    })
 }
 
 /// Removes fully purged segments, oldest first. The last segment is always kept because its header
