@@ -13,6 +13,7 @@ pub mod file;
 mod hrana;
 pub mod load;
 pub mod measurement;
+pub mod orm;
 pub mod plain_server;
 pub mod plot;
 pub mod processes;

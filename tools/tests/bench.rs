@@ -330,16 +330,21 @@ fn mount_command_reports_every_workload() {
 }
 
 #[test]
-fn latency_command_reports_every_row() {
+fn zones_command_verifies_its_row() {
     let binary = wal_tests::process::binary().to_str().unwrap();
-    let output = bench(&["latency", "--binary", binary, "--rounds=1", "--seconds=1"]);
+    let output = bench(&[
+        "zones",
+        "--binary",
+        binary,
+        "--rounds=1",
+        "--seconds=1",
+        "--clients=4",
+        "--workloads=transfer-concurrent",
+    ]);
     let text = text(&output);
     if text.contains("install PostgreSQL") {
         return println!("skipped: PostgreSQL is not installed");
     }
     assert!(output.status.success(), "{text}");
-    let wake_ups = |line: &str| line.split('|').nth(5)?.trim().parse().ok();
-    let wake_ups: Vec<f64> = text.lines().filter_map(wake_ups).collect();
-    assert_eq!(wake_ups.len(), 4, "{text}");
-    assert!(wake_ups.iter().all(|count| *count > 0.0), "{text}");
+    assert_eq!(text.matches("/s |").count(), 3, "{text}");
 }

@@ -219,7 +219,7 @@ impl Connection {
             Ok(body)
         } else {
             let text = String::from_utf8_lossy(&body);
-            let text: String = text.trim().chars().take(200).collect();
+            let text: String = text.trim().chars().take(400).collect();
             Err(format!("status {}: {text}", status.as_u16()).into())
         }
     }

@@ -28,8 +28,8 @@ pub(super) fn autocommit(sql: &str, arguments: &[String]) -> Request {
 }
 
 /// A transaction with one request for each statement, including BEGIN and COMMIT.
-pub(super) fn interactive(statements: &[String]) -> Vec<Request> {
-    let mut requests = vec![execute(PIPELINE, &statement(BEGIN, &[]), "")];
+pub(super) fn interactive(begin: &str, statements: &[String]) -> Vec<Request> {
+    let mut requests = vec![execute(PIPELINE, &statement(begin, &[]), "")];
     requests.extend(statements.iter().map(|it| execute(PIPELINE, it, "")));
     requests.push(execute(PIPELINE, &statement("COMMIT", &[]), CLOSE));
     requests
@@ -63,14 +63,27 @@ fn execute(path: &'static str, statement: &str, close: &str) -> Request {
     }
 }
 
+/// Sends a transaction until it meets no conflict, and returns the number of conflicts.
+pub(super) async fn send_with_retries(
+    connection: &mut Connection,
+    requests: &[Request],
+) -> Result<u64, BoxError> {
+    let mut conflicts = 0;
+    loop {
+        match send_stream(connection, requests).await {
+            Err(error) if error.to_string().contains("another commit has changed") => {
+                conflicts += 1;
+            }
+            sent => return sent.map(|()| conflicts),
+        }
+    }
+}
+
 /// Sends requests in order, each with the baton of the previous response. A single request is sent
 /// unchanged, so it may belong to any API.
-pub(super) async fn send_stream(
-    connection: &mut Connection,
-    requests: Vec<Request>,
-) -> Result<(), BoxError> {
+async fn send_stream(connection: &mut Connection, requests: &[Request]) -> Result<(), BoxError> {
     let mut previous: Option<Bytes> = None;
-    for mut request in requests {
+    for mut request in requests.iter().cloned() {
         if let Some(response) = previous {
             let response: Value = serde_json::from_slice(&response)?;
             let baton = response["baton"]
@@ -85,5 +98,5 @@ pub(super) async fn send_stream(
 }
 
 const PIPELINE: &str = "/v3/pipeline";
-const BEGIN: &str = "BEGIN IMMEDIATE";
+pub(super) const BEGIN: &str = "BEGIN IMMEDIATE";
 const CLOSE: &str = r#",{"type":"close"}"#;

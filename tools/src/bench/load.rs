@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use wal_tests::seed::Random;
 
 use super::connection::{Connection, Endpoint};
-use super::hrana::send_stream;
+use super::hrana::send_with_retries;
 use super::measurement::Measurement;
 use super::processes;
 use super::workload::Workload;
@@ -123,7 +123,7 @@ impl Sender {
             let requests = load.workload.next(&mut random, load.table_rows);
             // In an open loop, latency includes any send delay, to avoid coordinated omission.
             let start = due.unwrap_or_else(Instant::now);
-            let response = timeout(TIMEOUT, send_stream(&mut connection, requests)).await;
+            let response = timeout(TIMEOUT, send_with_retries(&mut connection, &requests)).await;
             let now = Instant::now();
             let response =
                 response.unwrap_or_else(|_| Err(format!("no response within {TIMEOUT:?}").into()));
@@ -131,7 +131,10 @@ impl Sender {
             if start >= measure_from {
                 is_any_measured = true;
                 match response {
-                    Ok(()) => measured.record_success(now - measure_from, now - start),
+                    Ok(conflicts) => {
+                        measured.conflicts += conflicts;
+                        measured.record_success(now - measure_from, now - start);
+                    }
                     Err(error) => measured.record_failure(error.to_string()),
                 }
             } else if !is_broken {

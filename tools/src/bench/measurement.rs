@@ -19,6 +19,8 @@ pub struct Measurement {
     pub rows: u64,
     /// The number of successful requests during the warm-up, which no other field includes.
     pub warm_up_successes: u64,
+    /// How often the measured transactions were retried after a conflict.
+    pub conflicts: u64,
     /// The number of failed requests.
     pub failed: u64,
     /// The error message of the first failed request.
@@ -42,6 +44,7 @@ impl Measurement {
             time,
             rows,
             warm_up_successes: 0,
+            conflicts: 0,
             failed: 0,
             first_failure: None,
             cpu_times: Vec::new(),
@@ -82,6 +85,7 @@ impl Measurement {
             *sum += more;
         }
         self.warm_up_successes += other.warm_up_successes;
+        self.conflicts += other.conflicts;
         self.failed += other.failed;
         self.first_failure = self.first_failure.take().or(other.first_failure);
     }

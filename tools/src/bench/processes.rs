@@ -1,9 +1,7 @@
 //! CPU and memory usage of local processes, read from `/proc`. Reports zero on systems other than
 //! Linux.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// The user and system CPU time of each process so far; zero for a process that has exited.
@@ -21,35 +19,6 @@ fn time(process_id: u32) -> Duration {
     let ticks = fields.split_ascii_whitespace().skip(11).take(2);
     let ticks: u64 = ticks.filter_map(|field| field.parse::<u64>().ok()).sum();
     Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND)
-}
-
-/// The voluntary context switches of each thread of some processes. Each one ends with a wake-up.
-pub struct WakeUps(BTreeMap<PathBuf, u64>);
-
-impl WakeUps {
-    /// Reads the counts so far.
-    #[must_use]
-    pub fn of(process_ids: &[u32]) -> Self {
-        let threads = |id| fs::read_dir(format!("/proc/{id}/task")).ok();
-        let count = |thread: fs::DirEntry| {
-            let status = fs::read_to_string(thread.path().join("status")).ok()?;
-            let mut lines = status.lines();
-            let count = lines.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
-            Some((thread.path(), count.trim().parse().ok()?))
-        };
-        let threads = process_ids.iter().filter_map(threads).flatten().flatten();
-        Self(threads.filter_map(count).collect())
-    }
-
-    /// The wake-ups since `earlier`. Linux does not report those of threads that have ended.
-    #[must_use]
-    pub fn since(&self, earlier: &Self) -> u64 {
-        let before = |thread| earlier.0.get(thread).copied().unwrap_or(0);
-        let threads = self.0.iter();
-        threads
-            .map(|(thread, count)| count.saturating_sub(before(thread)))
-            .sum()
-    }
 }
 
 /// Resident memory in bytes; 0 for a process that has exited.

@@ -105,7 +105,7 @@ impl Transaction {
     }
 }
 
-fn uuid(random: &mut Random) -> String {
+pub(super) fn uuid(random: &mut Random) -> String {
     let (high, low) = (random.bits(), random.bits());
     format!(
         "{:08x}-{:04x}-4{:03x}-8{:03x}-{:012x}",

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use wal_tests::seed::Random;
 
 use super::connection::{Connection, Request};
+use super::orm::{self, Orm};
 use super::transaction::Transaction;
 use super::{hrana, tpcb};
 use crate::BoxError;
@@ -39,6 +40,10 @@ pub enum Workload {
     TpcbInteractive,
     /// pgbench's TPC-B-like transaction as one conditional batch of Hrana.
     TpcbBatch,
+    /// An ORM's transaction that starts with BEGIN.
+    Locked(Orm),
+    /// The same with BEGIN CONCURRENT. Its retries are measured as part of it.
+    Concurrent(Orm),
 }
 
 /// The read consistency level.
@@ -56,7 +61,7 @@ pub enum Level {
 
 impl Workload {
     /// All workloads with their names.
-    pub const ALL: [(Self, &'static str); 21] = [
+    pub const ALL: [(Self, &'static str); 29] = [
         (Self::Insert, "insert"),
         (Self::Batch, "batch"),
         (Self::Update, "update"),
@@ -72,6 +77,14 @@ impl Workload {
         (Self::HranaRead, "hrana-read"),
         (Self::TpcbInteractive, "tpcb-interactive"),
         (Self::TpcbBatch, "tpcb-batch"),
+        (Self::Locked(Orm::Save), "save"),
+        (Self::Concurrent(Orm::Save), "save-concurrent"),
+        (Self::Locked(Orm::SaveUuid), "save-uuid"),
+        (Self::Concurrent(Orm::SaveUuid), "save-uuid-concurrent"),
+        (Self::Locked(Orm::Transfer), "transfer"),
+        (Self::Concurrent(Orm::Transfer), "transfer-concurrent"),
+        (Self::Locked(Orm::HotRow), "hot-row"),
+        (Self::Concurrent(Orm::HotRow), "hot-row-concurrent"),
         sql(0),
         sql(1),
         sql(2),
@@ -117,12 +130,11 @@ impl Workload {
     /// Fails if a request fails.
     pub async fn prepare(self, connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
         let sql = match self {
-            Self::Insert | Self::Batch | Self::HranaInsert => {
-                "CREATE TABLE IF NOT EXISTS bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)"
-            }
+            Self::Insert | Self::Batch | Self::HranaInsert => CREATE_LOG,
             Self::Large => {
                 "CREATE TABLE IF NOT EXISTS bench_large(id INTEGER PRIMARY KEY, name TEXT)"
             }
+            Self::Locked(_) | Self::Concurrent(_) => return orm::prepare(connection, rows).await,
             Self::Sql(_) => return prepare_accounts(connection, rows).await,
             Self::TpcbInteractive | Self::TpcbBatch => {
                 return tpcb::prepare(connection, rows).await;
@@ -178,7 +190,11 @@ impl Workload {
                 return vec![hrana::autocommit(INSERT, &[name, hrana::integer(value)])];
             }
             Self::HranaRead => return vec![hrana::autocommit(SELECT, &[hrana::integer(row)])],
-            Self::TpcbInteractive => return hrana::interactive(&tpcb::statements(random, rows)),
+            Self::Locked(orm) => return orm.requests("BEGIN", random, rows),
+            Self::Concurrent(orm) => return orm.requests("BEGIN CONCURRENT", random, rows),
+            Self::TpcbInteractive => {
+                return hrana::interactive(hrana::BEGIN, &tpcb::statements(random, rows));
+            }
             Self::TpcbBatch => return vec![hrana::batch(&tpcb::statements(random, rows))],
         };
         let body = Bytes::from(body);
@@ -214,7 +230,7 @@ fn selection(row: u64) -> String {
     format!(r#"[["{SELECT}",{row}]]"#)
 }
 
-async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
+pub(super) async fn prepare_rows(connection: &mut Connection, rows: u64) -> Result<(), BoxError> {
     execute(connection, CREATE_ROWS).await?;
     let mut have = count(connection, "bench_rows").await?;
     if have < rows {
@@ -287,6 +303,8 @@ pub const CREATE_ROWS: &str = "CREATE TABLE IF NOT EXISTS bench_rows(id INTEGER 
 pub const CREATE_INDEX: &str = "CREATE INDEX IF NOT EXISTS bench_rows_k ON bench_rows(k)";
 /// The query of [`Workload::Scan`].
 pub const SCAN: &str = "SELECT sum(n + length(name)) FROM bench_rows";
+pub(super) const CREATE_LOG: &str =
+    "CREATE TABLE IF NOT EXISTS bench_log(id INTEGER PRIMARY KEY, name TEXT, n INTEGER)";
 pub(super) const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES(?, ?)";
 pub(super) const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = ?";
 const EXECUTE: &str = "/db/execute";

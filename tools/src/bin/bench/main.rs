@@ -6,8 +6,7 @@
 //! cargo run --release -p tools --bin bench -- floors
 //! cargo run --release -p tools --bin bench -- cluster
 //! cargo run --release -p tools --bin bench -- bytes
-//! cargo run --release -p tools --bin bench -- tpcb
-//! cargo run --release -p tools --bin bench -- latency --binary target/release/wallaby
+//! cargo run --release -p tools --bin bench -- zones --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- changes
 //! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
 //! cargo run --release -p tools --bin bench -- databases --binary target/release/wallaby
@@ -23,7 +22,6 @@ mod changes;
 mod cluster;
 mod databases;
 mod large;
-mod latency;
 mod mount;
 mod pair;
 mod postgres;
@@ -31,7 +29,7 @@ mod rounds;
 mod server_binary;
 mod servers;
 mod table;
-mod tpcb;
+mod zones;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -71,10 +69,8 @@ enum Action {
     Cluster(cluster::Cluster),
     /// Start a local cluster and measure the log and network bytes per transaction.
     Bytes(bytes::Bytes),
-    /// Start a local cluster and PostgreSQL, and compare them on a TPC-B-like transaction.
-    Tpcb(tpcb::Tpcb),
-    /// Start a local cluster and PostgreSQL, and compare them with one client.
-    Latency(latency::Latency),
+    /// Compare a local cluster with PostgreSQL, under the delays of three availability zones.
+    Zones(zones::Zones),
     /// Start local clusters and measure the cost of change data capture.
     Changes(changes::Changes),
     /// Start a local cluster and compare a mount with a plain file and with the HTTP APIs.
@@ -127,7 +123,8 @@ struct Compare {
 #[derive(Args)]
 struct LoadOptions {
     /// insert, batch, update, update-indexed, read-none, read-weak, read-linearizable, read-strong,
-    /// scan, mixed, large, hrana-insert, hrana-read, tpcb-interactive or tpcb-batch.
+    /// scan, mixed, large, hrana-insert, hrana-read, tpcb-interactive, tpcb-batch, save,
+    /// save-uuid, transfer or hot-row. The last four can end in -concurrent.
     #[arg(long, default_value = "insert", value_parser = Workload::named)]
     workload: Workload,
     #[arg(long, default_value_t = 64)]
@@ -203,8 +200,7 @@ fn main() -> ExitCode {
             }
             Action::Cluster(cluster) => cluster.run(&runtime),
             Action::Bytes(bytes) => bytes.run(&runtime),
-            Action::Tpcb(tpcb) => tpcb.run(&runtime),
-            Action::Latency(latency) => latency.run(&runtime),
+            Action::Zones(zones) => zones.run(&runtime),
             Action::Changes(changes) => changes.run(&runtime),
             Action::Mount(mount) => mount.run(&runtime),
             Action::Databases(databases) => databases.run(),

@@ -9,15 +9,19 @@ use std::time::Duration;
 
 use check::scratch::Scratch;
 use tools::BoxError;
-use tools::bench::tpcb::BRANCH_ACCOUNTS;
+use tools::bench::orm;
 use tools::bench::{Load, Measurement, Workload};
 use wal_tests::{ports, scratch};
+
+use super::zones::{ACCOUNTS, Delays};
 
 /// The servers, which are stopped on drop.
 pub(crate) struct Postgres {
     bin_dir: PathBuf,
     dir: scratch::Dir,
+    /// The port of the proxy in front of the primary.
     port: u16,
+    preload: PathBuf,
     standbys: Vec<String>,
     /// PostgreSQL does not run as root, so root runs it as the user `nobody`.
     is_root: bool,
@@ -25,7 +29,11 @@ pub(crate) struct Postgres {
 
 impl Postgres {
     /// Starts the servers with default settings, which are durable, and loads the tables.
-    pub(crate) fn start(bin_dir: &Path, scale: u64, standbys: usize) -> Result<Self, BoxError> {
+    pub(crate) fn start(
+        bin_dir: &Path,
+        delays: &Delays,
+        standbys: usize,
+    ) -> Result<Self, BoxError> {
         let (dir, ports) = (scratch::on_disk(), ports::reserve(1 + standbys));
         let is_root = dir.path().metadata()?.uid() == 0;
         if is_root {
@@ -38,8 +46,9 @@ impl Postgres {
                     bin_dir.display()
                 )
             })?,
+            preload: delays.build_sync_library(dir.path())?,
             dir,
-            port: ports[0],
+            port: delays.proxy(&format!("127.0.0.1:{}", ports[0]))?.port(),
             standbys: (1..=standbys).map(|it| format!("standby{it}")).collect(),
             is_root,
         };
@@ -49,16 +58,23 @@ impl Postgres {
                 "--auth=trust",
                 "--username=postgres",
                 "--no-locale",
+                "--no-sync",
                 "primary",
             ],
         )?;
         this.start_server("primary", ports[0])?;
         for (name, port) in this.standbys.iter().zip(&ports[1..]) {
-            let arguments = ["-D", name, "--write-recovery-conf", "--checkpoint=fast"];
+            let arguments = [
+                "-D",
+                name,
+                "--write-recovery-conf",
+                "--checkpoint=fast",
+                "--no-sync",
+            ];
             this.run("pg_basebackup", &arguments)?;
             this.start_server(name, *port)?;
         }
-        this.prepare(scale)?;
+        this.prepare()?;
         let in_quorum = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'";
         if this.query(in_quorum)? != standbys.to_string() {
             return Err("a standby of PostgreSQL is not synchronous".into());
@@ -66,26 +82,16 @@ impl Postgres {
         Ok(this)
     }
 
-    /// Creates the tables and pgbench's scripts for the workloads of [`Self::measure`].
-    fn prepare(&self, scale: u64) -> Result<(), BoxError> {
-        let rows = scale * BRANCH_ACCOUNTS;
-        self.run("pgbench", &["--initialize", &format!("--scale={scale}")])?;
+    /// Creates the tables for the workloads of [`Self::measure`].
+    fn prepare(&self) -> Result<(), BoxError> {
         self.query(&format!(
             "CREATE TABLE bench_log(id bigserial PRIMARY KEY, name text, n bigint); \
              CREATE TABLE bench_rows(id bigint PRIMARY KEY, n bigint, k bigint, name text); \
              INSERT INTO bench_rows SELECT i, i, i, 'customer number ' || i \
-             FROM generate_series(1, {rows}) AS i"
+             FROM generate_series(1, {ACCOUNTS}) AS i"
         ))?;
-        self.query("VACUUM ANALYZE bench_rows")?;
-        for (file, sql) in [("insert.sql", INSERT), ("read.sql", SELECT)] {
-            let script = format!("\\set n random(1, {rows})\n{sql};\n");
-            fs::write(self.dir.path().join(file), script)?;
-        }
-        let script = String::from_utf8(self.run("pgbench", &["--show-script=tpcb-like"])?.stderr)?;
-        let pipelined = script.replace("BEGIN;", "\\startpipeline\nBEGIN;") + "\\endpipeline\n";
-        // pgbench detects the scale factor only for its built-in scripts.
-        let pipelined = format!("\\set scale {scale}\n{pipelined}");
-        Ok(fs::write(self.dir.path().join("pipelined.sql"), pipelined)?)
+        self.query(&orm::TABLES.join(";"))?;
+        self.query("VACUUM ANALYZE bench_rows").map(drop)
     }
 
     fn start_server(&self, name: &str, port: u16) -> Result<Output, BoxError> {
@@ -107,21 +113,27 @@ impl Postgres {
 
     /// Runs the equivalent of a load with pgbench, and evaluates its transaction log.
     pub(crate) fn measure(&self, load: &Load) -> Result<Measurement, BoxError> {
-        // By default pgbench does this itself, but then it also empties the history table.
-        self.query("VACUUM pgbench_branches, pgbench_tellers")?;
-        let script = match load.workload {
-            Workload::TpcbBatch => "--file=pipelined.sql",
-            Workload::TpcbInteractive => "--builtin=tpcb-like",
-            Workload::HranaInsert => "--file=insert.sql",
-            Workload::HranaRead => "--file=read.sql",
+        let sql = match load.workload {
+            Workload::HranaInsert => INSERT.to_owned(),
+            Workload::HranaRead => SELECT.to_owned(),
+            Workload::Locked(orm) | Workload::Concurrent(orm) => {
+                let body = orm.statements().join(";\n");
+                format!(
+                    "BEGIN;\n{};\nCOMMIT",
+                    body.replace(":uuid", "gen_random_uuid()")
+                )
+            }
             other => return Err(format!("pgbench has no script for {}", other.name()).into()),
         };
+        let script =
+            format!("\\set a random(1, {ACCOUNTS})\n\\set b random(1, {ACCOUNTS})\n{sql};\n");
+        fs::write(self.dir.path().join("script.sql"), script)?;
         let clients = format!("--client={}", load.connections);
         let time = format!("--time={}", (load.warm_up + load.time).as_secs());
         self.run(
             "pgbench",
             &[
-                script,
+                "--file=script.sql",
                 &clients,
                 &time,
                 "--protocol=prepared",
@@ -167,6 +179,7 @@ impl Postgres {
         let mut command = Command::new(self.bin_dir.join(program));
         command.args(arguments).current_dir(dir).env_clear();
         command.envs([("PGHOST", "127.0.0.1"), ("PGUSER", "postgres")]);
+        command.env("LD_PRELOAD", &self.preload);
         command.env("PGPORT", self.port.to_string());
         // Lets the sweeper find the servers if this process is killed.
         Scratch {
@@ -208,6 +221,6 @@ fn parse_log_line(line: &str) -> Result<(Duration, Duration), BoxError> {
 }
 
 pub(crate) const DEBIAN_BIN_DIR: &str = "/usr/lib/postgresql/15/bin";
-const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES('customer number ' || :n, :n)";
-const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = :n";
+const INSERT: &str = "INSERT INTO bench_log(name, n) VALUES('customer number ' || :a, :a)";
+const SELECT: &str = "SELECT n, name FROM bench_rows WHERE id = :a";
 const NOBODY: u32 = 65534;

@@ -47,7 +47,10 @@ impl ServerBinary {
         Ok((cluster, links))
     }
 
-    fn prepare_wallaby(&self, delay: Option<Duration>) -> (ProcessCluster, Option<Links>) {
+    pub(crate) fn prepare_wallaby(
+        &self,
+        delay: Option<Duration>,
+    ) -> (ProcessCluster, Option<Links>) {
         let (mut cluster, links) = if let Some(delay) = delay {
             let (cluster, links) = prepare_behind_proxies(NODES, &[], 1);
             links.set_path(links::Path {
