@@ -19,6 +19,7 @@ mod hostile_peers;
 mod idempotency;
 mod idle;
 mod in_flight;
+mod lease;
 mod load_auth;
 mod logins;
 mod members;
