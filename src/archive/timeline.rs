@@ -188,6 +188,12 @@ impl Timeline {
         if self.head.is_some() || self.window_start() > 0 {
             return None;
         }
+        self.first_state()
+    }
+
+    /// The first state, which is known even if all log objects are lost.
+    #[must_use]
+    pub fn first_state(&self) -> Option<State> {
         self.record.as_ref()?.anchor.as_ref()?.state(&self.store)
     }
 

@@ -180,7 +180,7 @@ fn branch(
     let head = common
         .timeline
         .head
-        .filter(|head| head.state == Some(shared));
+        .filter(|head| head.state.is_none_or(|state| state == shared));
     let has_new_commits = own.data() != shared.data();
     let is_purged = context.database.archiving().applied_state()?.purged > shared.index;
     let reason = match head {

@@ -32,7 +32,12 @@ pub(super) fn closest<'a>(
 ) -> Result<Option<Common<'a>>, ArchiveError> {
     let mut found: Vec<Common<'_>> = Vec::new();
     for timeline in catalog.timelines().rev() {
-        let Some(state) = timeline.head.and_then(|head| head.state) else {
+        let first = || {
+            timeline
+                .first_state()
+                .filter(|_| catalog.is_eligible(timeline))
+        };
+        let Some(state) = timeline.head.and_then(|head| head.state.or_else(first)) else {
             continue;
         };
         let certainty = compare(context, &state)?;
