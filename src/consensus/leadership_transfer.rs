@@ -141,21 +141,23 @@ impl LeadershipTransfer {
     }
 
     /// Transfers leadership to the named voter, unless that lags or a transaction stays open.
-    pub async fn offer(&self, name: &str) -> Result<(), StepDownError> {
+    /// Returns whether it has done so.
+    pub async fn offer(&self, name: &str) -> Result<bool, StepDownError> {
         let to = self.successor(Some(name))?;
         self.progress.refresh().await;
         // A new leader serves nothing until it has applied its log.
         let progress = self.progress.progress_of(to);
         if progress.is_none_or(|progress| progress.lag_entries > NEAR_ENTRIES) {
-            return Ok(());
+            return Ok(false);
         }
         match self.transfer(Some(name), WRITE_PAUSE_MAX, false).await {
-            Ok(leader) if leader != to => Err(StepDownError::ElectionTimeout),
+            Ok(leader) if leader == to => Ok(true),
+            Ok(_) => Err(StepDownError::ElectionTimeout),
             Err(error @ (StepDownError::CatchUpTimeout | StepDownError::ElectionTimeout)) => {
                 Err(error)
             }
             // The other errors precede the transfer, and have cost little.
-            _ => Ok(()),
+            Err(_) => Ok(false),
         }
     }
 

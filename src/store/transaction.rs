@@ -48,6 +48,8 @@ struct State {
     /// Cancels the running segment, if there is one.
     running: Option<CancelToken>,
     idle_since: Instant,
+    /// When the transaction first got the write lock.
+    locked_at: Option<Instant>,
     /// The beginning of the latest statement.
     sql: String,
 }
@@ -109,6 +111,7 @@ impl Transaction {
                 location,
                 running: None,
                 idle_since: since,
+                locked_at: None,
                 sql: String::new(),
             }),
         }
@@ -131,23 +134,17 @@ impl Transaction {
         })
     }
 
-    /// Whether the transaction can never write, and so does not depend on the leader.
-    pub fn is_read_only(&self) -> bool {
-        self.with_location(|location| {
-            matches!(
-                location,
-                Location::Reader(ReadTransaction { base: None, .. })
-            )
-        })
+    /// When the transaction first got the write lock. From then on, a change of leader ends it.
+    pub fn locked_at(&self) -> Option<Instant> {
+        self.state.lock().locked_at
     }
 
     /// Whether the owner still has the permission for a transaction of this kind.
     pub(crate) fn is_permitted(&self) -> bool {
-        let permission = if self.is_read_only() {
-            Permission::Query
-        } else {
-            Permission::Execute
-        };
+        let permission = self.with_location(|location| match location {
+            Location::Reader(ReadTransaction { base: None, .. }) => Permission::Query,
+            _ => Permission::Execute,
+        });
         let client = self.client.as_ref();
         client.is_none_or(|client| client.permits(&[permission]))
     }
@@ -160,13 +157,13 @@ impl Transaction {
 
     /// Gives the write lock to the transaction. Returns `false` if it has ended.
     pub(crate) fn take_write_lock(&self) -> bool {
-        self.with_location(|location| {
-            let is_open = !matches!(location, Location::Ended(_));
-            if is_open {
-                *location = Location::Writer;
-            }
-            is_open
-        })
+        let mut state = self.state.lock();
+        let is_open = !matches!(state.location, Location::Ended(_));
+        if is_open {
+            state.location = Location::Writer;
+            state.locked_at.get_or_insert_with(Instant::now);
+        }
+        is_open
     }
 
     /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,

@@ -1,18 +1,20 @@
 //! Moves the leaderships of open replicas to the voters with the highest `-leader-priority`.
 //!
 //! Leadership only moves to a higher priority, and only after that node has been the best successor
-//! for a while, so it cannot flap. A database that wakes prefers such a node in its first election.
+//! for a while. That time grows if the leadership keeps coming back, so it cannot flap. A database
+//! that wakes prefers such a node in its first election.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{StreamExt as _, stream};
 
 use super::table::ReplicaTable;
 use crate::peers::nodes::{NodeList, Nodes};
 use replica::Database;
 use runtime::checks::{Check, Severity};
+use runtime::requests::RequestError;
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -20,15 +22,12 @@ use transport::GroupId;
 pub(crate) async fn follow(default: Database, nodes: Arc<Nodes>, table: Arc<ReplicaTable>) {
     // For each group, term and successor, the time from which a transfer is due.
     let mut planned = BTreeMap::new();
-    // For each node, when a transfer to it has last failed.
-    let mut failed_at: BTreeMap<String, Instant> = BTreeMap::new();
+    let mut backoff = Backoff::default();
     loop {
         Timer::Health.wait().await;
         let earlier = std::mem::take(&mut planned);
         let list = nodes.list();
-        let mut preferred = preferred(&default, &list, nodes.own());
-        failed_at.retain(|_, at| at.elapsed() < RETRY_AFTER);
-        preferred.retain(|name| !failed_at.contains_key(name));
+        let preferred = preferred(&default, &list, nodes.own());
         if preferred.is_empty() {
             continue;
         }
@@ -38,16 +37,49 @@ pub(crate) async fn follow(default: Database, nodes: Arc<Nodes>, table: Arc<Repl
                 continue;
             };
             let due_at = earlier.get(&plan).copied();
-            let due_at = due_at.unwrap_or_else(|| Instant::now() + STABLE_FOR);
+            let due_at = due_at.unwrap_or_else(|| Instant::now() + backoff.delay(id));
             if Instant::now() >= due_at {
-                transfers.push(transfer(database, plan.successor.clone()));
+                transfers.push(transfer(id, database, plan.successor.clone()));
             }
             planned.insert(plan, due_at);
         }
-        let outcomes = stream::iter(transfers).buffer_unordered(TRANSFERS_MAX);
-        if let Err(successor) = outcomes.try_collect::<()>().await {
-            failed_at.insert(successor, Instant::now());
+        let mut outcomes = stream::iter(transfers).buffer_unordered(TRANSFERS_MAX);
+        while let Some((id, outcome)) = outcomes.next().await {
+            if !matches!(outcome, Ok(false)) {
+                backoff.record_transfer(id);
+            }
+            if let Err(error) = outcome {
+                tracing::warn!(%error, "cannot follow -leader-priority; trying again later");
+                // The cause may be the successor, so the other groups start to wait again too.
+                planned.clear();
+                break;
+            }
         }
+    }
+}
+
+/// How often each group has recently been handed over, or has tried to, and when it last did.
+#[derive(Default)]
+struct Backoff(BTreeMap<GroupId, (u32, Instant)>);
+
+impl Backoff {
+    fn record_transfer(&mut self, group: GroupId) {
+        self.0.retain(|_, (_, at)| at.elapsed() < FORGET_AFTER);
+        let count = self.0.get(&group).map_or(0, |(count, _)| *count);
+        self.0.insert(group, (count + 1, Instant::now()));
+    }
+
+    /// For how long a node must be the best successor before the next transfer.
+    fn delay(&self, group: GroupId) -> Duration {
+        let recent = self
+            .0
+            .get(&group)
+            .filter(|(_, at)| at.elapsed() < FORGET_AFTER);
+        let count = recent.map_or(0, |(count, _)| *count);
+        STABLE_FOR
+            * (1 << count
+                .saturating_sub(PROMPT_TRANSFERS - 1)
+                .min(DOUBLINGS_MAX))
     }
 }
 
@@ -97,13 +129,12 @@ fn plan(id: GroupId, database: &Database, nodes: &NodeList, preferred: &[String]
     })
 }
 
-/// The error is the successor.
-async fn transfer(database: Database, successor: String) -> Result<(), String> {
-    let offered = database.group().offer_leadership(&successor).await;
-    offered.map_err(|error| {
-        tracing::warn!(%error, successor, "cannot follow -leader-priority; trying again later");
-        successor
-    })
+async fn transfer(
+    id: GroupId,
+    database: Database,
+    successor: String,
+) -> (GroupId, Result<bool, RequestError>) {
+    (id, database.group().offer_leadership(successor).await)
 }
 
 /// See [`Report::moved_terms`](crate::peers::messages::Report::moved_terms).
@@ -128,6 +159,9 @@ fn open_groups(default: &Database, table: &ReplicaTable) -> Vec<(GroupId, Databa
 
 /// Longer than the health checks take to notice a slow disk.
 const STABLE_FOR: Duration = Duration::from_secs(12);
-/// A failed transfer pauses writes, and may cost an election.
-const RETRY_AFTER: Duration = Duration::from_secs(120);
+/// An operator may restart a node a few times in a row. Each further transfer doubles the delay.
+const PROMPT_TRANSFERS: u32 = 3;
+const DOUBLINGS_MAX: u32 = 6;
+/// Longer than the longest delay.
+const FORGET_AFTER: Duration = Duration::from_secs(30 * 60);
 const TRANSFERS_MAX: usize = 8;

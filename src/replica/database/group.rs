@@ -2,6 +2,7 @@
 //! after a wake, and changing its members.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::forwarding::router::Route;
@@ -338,28 +339,28 @@ impl<'a> Group<'a> {
     }
 
     /// Transfers leadership to the named member if that member is current, and no work is lost.
-    /// Otherwise does nothing.
+    /// Returns whether it has done so.
     ///
     /// # Errors
     ///
     /// Writes were paused, but the member has not become the leader.
-    pub fn offer_leadership(self, to: &'a str) -> BoxFuture<'a, Result<(), RequestError>> {
+    pub fn offer_leadership(self, to: String) -> BoxFuture<'a, Result<bool, RequestError>> {
         Box::pin(async move {
             let Some(replica) = self.slot.cell.get() else {
-                return Ok(());
+                return Ok(false);
             };
             let writers = replica.store.transactions.all().into_iter();
-            let writers = writers
-                .filter(|open| !open.is_read_only())
-                .map(|open| open.since);
+            let writers = writers.filter_map(|open| open.locked_at());
             let oldest = writers.chain(replica.writes.activity().batch_since).min();
             if replica.loads.is_running() || oldest.is_some_and(|at| at.elapsed() > LONG_WRITE) {
-                return Ok(());
+                return Ok(false);
             }
-            let offering = replica.group.leadership_transfer.offer(to);
-            let offered = replica.env.tasks.adopt("offer leadership", offering).await;
+            let transfer = Arc::clone(&replica.group.leadership_transfer);
+            // A transfer that was dropped halfway would leave the writes paused.
+            let offering = async move { transfer.offer(&to).await };
+            let offered = replica.env.tasks.run("offer leadership", offering).await;
             offered
-                .unwrap_or(Ok(()))
+                .unwrap_or(Ok(false))
                 .map_err(|error| LeaderError::from(error).into_request_error())
         })
     }

@@ -75,3 +75,48 @@ fn unsteady_or_slow_node_gets_no_leadership() {
         assert_takes_over(&cluster, preferred);
     });
 }
+
+#[test]
+fn queue_for_the_lock_does_not_keep_the_leader() {
+    simulated(|| {
+        let (mut cluster, old) = start(|_| {});
+        let preferred = others(old)[0];
+        restart_with_priority(&mut cluster, preferred);
+        // Each of these clients waits for two seconds, and then holds the lock briefly.
+        let has_moved = || cluster.leader() == Some(preferred);
+        let started = Instant::now();
+        let saves = || {
+            let mut count = 0;
+            while !has_moved() && started.elapsed() < PROMISED {
+                let mut client = Connection::writing(&cluster, old, 1);
+                sleep(Duration::from_millis(100));
+                client.must(&cluster, old, "COMMIT");
+                count += 1;
+            }
+            count
+        };
+        let count = std::thread::scope(|scope| {
+            let clients = [(); 20].map(|()| scope.spawn(saves));
+            clients.map(|client| client.join().unwrap()).iter().sum()
+        });
+        assert!(has_moved() && started.elapsed() < PROMISED);
+        assert_rows(&cluster, &vec![1; count]);
+    });
+}
+
+#[test]
+fn node_that_keeps_failing_waits_longer_each_time() {
+    simulated(|| {
+        let (mut cluster, old) = start(|_| {});
+        let preferred = others(old)[0];
+        // Each of the other two nodes hands over three times without a further delay.
+        let is_delayed = (0..9).any(|_| {
+            restart_with_priority(&mut cluster, preferred);
+            sleep(PROMISED);
+            cluster.leader() != Some(preferred)
+        });
+        assert!(is_delayed);
+        sleep(PROMISED);
+        assert_eq!(cluster.leader(), Some(preferred));
+    });
+}
