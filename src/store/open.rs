@@ -143,7 +143,7 @@ impl Store {
         );
         from.reply_cache.share(&env.budgets.replies);
         let last_commit = from.fence.last_data.map_or(0, |commit| commit.index);
-        from.reply_cache.raise_horizon(last_commit);
+        from.reply_cache.restore_horizon(last_commit);
         let repairs = Repairs::new(
             env.endpoint.clone(),
             origin.node,

@@ -94,9 +94,11 @@ impl ReplyCache {
         self.generated.share(generated);
     }
 
-    /// Drops the replies for generated keys if all have expired. No write may be in progress.
-    pub fn drop_expired(&self) {
+    /// Drops the replies for generated keys if all have expired, and saves the horizon for the next
+    /// opening. No write may be in progress. Blocks.
+    pub fn prepare_sleep(&self, last_commit: u64) {
         self.generated.drop_expired();
+        self.generated.save_horizon(last_commit);
     }
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
@@ -146,6 +148,12 @@ impl ReplyCache {
     /// know which of their replies have expired.
     pub(crate) fn raise_horizon(&self, index: u64) {
         self.generated.raise_horizon(index);
+    }
+
+    /// Sets the horizon of a cache that has just been opened.
+    pub(crate) fn restore_horizon(&self, last_commit: u64) {
+        let saved = self.generated.saved_horizon(last_commit);
+        self.raise_horizon(saved.unwrap_or(last_commit));
     }
 
     /// Fails unless a replayed transaction is certain to be still open. No clock is involved.

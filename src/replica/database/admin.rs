@@ -1,5 +1,6 @@
 //! The operations of operators: membership, leadership, checkpoints, capture and cancellation.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -14,6 +15,7 @@ use crate::replica::close::share;
 use crate::slot::Slot;
 use runtime::active_requests::ActiveRequestReport;
 use runtime::auth::Credentials;
+use runtime::blocking::blocking;
 use runtime::requests::RequestError;
 use runtime::status::CheckpointResult;
 use transport::BoxFuture;
@@ -136,7 +138,10 @@ impl<'a> Admin<'a> {
     /// follower that lags will then need a snapshot.
     pub async fn compact(self) {
         if let Ok(replica) = self.slot.replica() {
-            replica.store.reply_cache.drop_expired();
+            let reply_cache = Arc::clone(&replica.store.reply_cache);
+            let last_commit = replica.store.applied_state.positions().data;
+            let index = last_commit.map_or(0, |commit| commit.index);
+            blocking(move || reply_cache.prepare_sleep(index)).await;
             replica.maintenance.compact_on_close().await;
         }
     }

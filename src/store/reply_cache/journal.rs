@@ -122,7 +122,7 @@ pub(super) fn read(bytes: &[u8], mut each: impl FnMut(u64, &[u8])) -> usize {
     bytes.len() - rest.len()
 }
 
-fn first(bytes: &[u8]) -> Option<(u64, &[u8], &[u8])> {
+pub(super) fn first(bytes: &[u8]) -> Option<(u64, &[u8], &[u8])> {
     let (magic, rest) = bytes.split_first_chunk::<4>()?;
     let (checksum, covered) = rest.split_first_chunk::<4>()?;
     let (index, rest) = covered.split_first_chunk::<8>()?;

@@ -177,6 +177,38 @@ impl TtlCache {
         state.horizon = state.horizon.max(index);
     }
 
+    /// Writes the file `horizon`, which is one frame of a journal. Its index is the horizon, and
+    /// its metadata is [`Self::extent`]. The file needs no sync, because an outdated one does not
+    /// match the cache.
+    pub(super) fn save_horizon(&self, last_commit: u64) {
+        let horizon = self.horizon();
+        let frame = journal::frame(horizon, &self.extent(horizon, last_commit));
+        let write = || fs::write(self.dir.join(HORIZON_FILE), frame);
+        // Without the file, the transactions that are open now report an unknown outcome.
+        drop(disk_call(DiskTarget::Checkpoint, write));
+    }
+
+    /// The saved horizon, if nothing has committed since, and no reply after it has been lost.
+    pub(super) fn saved_horizon(&self, last_commit: u64) -> Option<u64> {
+        let bytes = fs::read(self.dir.join(HORIZON_FILE)).ok()?;
+        let (horizon, extent, _) = journal::first(&bytes)?;
+        (extent == self.extent(horizon, last_commit)).then_some(horizon)
+    }
+
+    /// `last_commit` and the number of replies from `horizon` to it, as little-endian integers.
+    fn extent(&self, horizon: u64, last_commit: u64) -> Vec<u8> {
+        let state = self.state.lock();
+        let entries = state
+            .old
+            .entries
+            .values()
+            .chain(state.young.entries.values());
+        let count = entries.filter(|entry| horizon < entry.index && entry.index <= last_commit);
+        [last_commit, count.count() as u64]
+            .map(u64::to_le_bytes)
+            .concat()
+    }
+
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
     pub(super) fn is_full(&self, bytes_max: usize) -> bool {
         if self.bytes() <= bytes_max {
@@ -409,6 +441,7 @@ fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
+const HORIZON_FILE: &str = "horizon";
 /// Comparable to the size of a frame of snapshot pages.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Estimated hash table overhead per entry, excluding the reply.
