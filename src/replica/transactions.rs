@@ -200,8 +200,14 @@ impl TransactionService {
                     self.transactions
                         .insert(handle.id, request.owner, Location::Queued);
                 }
-                let next = request.next_sequence;
-                Box::pin(self.begin(handle, next, segment, wait, request.is_traced)).await
+                let (next, may_commit) = (request.next_sequence, segment.may_commit());
+                let begun = Box::pin(self.begin(handle, next, segment, wait, request.is_traced));
+                begun.await.inspect_err(|error| {
+                    // The request is sent again, and this node leads on if a transfer has failed.
+                    if matches!(error, LeaderError::NotLeader) && !may_commit {
+                        self.transactions.forget(handle.id);
+                    }
+                })
             }
         }
     }

@@ -342,8 +342,15 @@ impl Segment {
     /// Whether every step is a query or a ROLLBACK, and so can safely run twice.
     #[must_use]
     pub fn is_repeatable(&self) -> bool {
-        let mut keywords = self.steps.iter().map(Step::keyword);
-        keywords.all(|keyword| matches!(keyword, Keyword::Other | Keyword::Rollback))
+        self.steps.iter().all(Step::is_repeatable)
+    }
+
+    /// Whether the first step is a plain COMMIT, and the others could run twice without harm.
+    #[must_use]
+    pub fn only_commits(&self) -> bool {
+        self.steps.split_first().is_some_and(|(first, rest)| {
+            first.plain_boundary() == Some(Boundary::Commit) && rest.iter().all(Step::is_repeatable)
+        })
     }
 
     /// Removes the steps that `results` complete.

@@ -38,8 +38,10 @@ pub type ReaderSlot = OwnedSemaphorePermit;
 #[derive(Default)]
 struct State {
     open: HashMap<TransactionId, Arc<Transaction>>,
-    /// The outcomes of recent transactions, for their clients' next requests. Oldest first.
-    ended: VecDeque<(TransactionId, Ending)>,
+    /// The outcomes of recent transactions, for their clients' next requests.
+    ended: HashMap<TransactionId, Ending>,
+    /// The keys of `ended`, oldest first.
+    ended_order: VecDeque<TransactionId>,
 }
 
 impl Transactions {
@@ -85,19 +87,25 @@ impl Transactions {
         }
         let mut state = self.state.lock();
         state.open.remove(&id);
-        if state.ended.len() >= ENDED_MAX {
-            state.ended.pop_front();
+        if state.ended_order.len() >= ENDED_MAX
+            && let Some(oldest) = state.ended_order.pop_front()
+        {
+            state.ended.remove(&oldest);
         }
-        state.ended.push_back((id, ending));
+        state.ended_order.push_back(id);
+        state.ended.insert(id, ending);
+    }
+
+    /// Lets a transaction that has ended without any effect begin again under the same ID.
+    pub fn forget(&self, id: TransactionId) {
+        self.state.lock().ended.remove(&id);
     }
 
     /// Returns an open transaction, or else how it ended if that is still known.
     pub fn find(&self, id: TransactionId) -> Result<Arc<Transaction>, Option<Ending>> {
         let state = self.state.lock();
-        state.open.get(&id).cloned().ok_or_else(|| {
-            let ended = state.ended.iter().rfind(|(ended, _)| *ended == id);
-            ended.map(|(_, ending)| ending.clone())
-        })
+        let open = state.open.get(&id).cloned();
+        open.ok_or_else(|| state.ended.get(&id).cloned())
     }
 
     /// Waits until a transaction is open, or was since the last call. Only one task may wait.

@@ -111,6 +111,10 @@ impl History {
 }
 
 impl Step {
+    pub(crate) fn is_repeatable(&self) -> bool {
+        matches!(self.keyword(), Keyword::Other | Keyword::Rollback)
+    }
+
     pub(super) fn is_recorded(&self, outcome: &StepOutcome) -> bool {
         self.action != StepAction::Describe && !matches!(outcome, StepOutcome::Skipped)
     }

@@ -157,12 +157,13 @@ impl Runner {
 
     /// Ends a transaction that has nothing to commit. Its last trial has validated all its reads.
     fn end_locally(&mut self, open: &UnlockedTransaction) -> Option<SessionReply> {
-        match self.segment.steps.first()?.plain_boundary()? {
-            // A request whose response was lost may have taken the lock.
-            Boundary::Rollback => self.release(open.handle),
-            Boundary::Commit if open.is_concurrent && !open.has_written => {}
-            _ => return None,
+        let is_rollback = self.segment.steps.first()?.plain_boundary()? == Boundary::Rollback;
+        let has_only_read = open.is_concurrent && !open.has_written;
+        if !(is_rollback || has_only_read && self.segment.only_commits()) {
+            return None;
         }
+        // A request whose response was lost may have taken the lock.
+        self.release(open.handle);
         self.end_transaction();
         Some(self.reply_with(StepOutcome::Executed(Execution::default()), true))
     }
@@ -203,8 +204,6 @@ impl Runner {
         if open.is_concurrent {
             secret.0 = self.database.session_secret(self.timeout).await?;
         }
-        let commits_at_once =
-            steps.first().and_then(Step::plain_boundary) == Some(Boundary::Commit);
         Ok(Replay {
             id: open.handle.id.0,
             history,
@@ -212,7 +211,8 @@ impl Runner {
             secret,
             now_us: replica.store.settings.clock.now().0,
             open_at_index: open.open_at_index,
-            may_repeat_writes: open.has_written || (self.may_commit && !commits_at_once),
+            may_repeat_writes: open.has_written
+                || (self.may_commit && !self.segment.only_commits()),
         })
     }
 
@@ -308,10 +308,7 @@ impl Runner {
             },
             // The cache has no record of such a failure, so a duplicate could still commit.
             SessionReply::Failed(error)
-                if !matches!(
-                    error.code,
-                    ErrorCode::BUSY | ErrorCode::FULL | ErrorCode::TemporaryObjectLost
-                ) =>
+                if !matches!(error.code, ErrorCode::BUSY | ErrorCode::TemporaryObjectLost) =>
             {
                 SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, error.message))
             }

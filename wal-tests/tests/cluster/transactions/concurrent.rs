@@ -4,6 +4,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use sql::ErrorCode;
+use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
 
 use super::fixture::{
@@ -116,6 +117,8 @@ fn forgotten_commit_never_runs_again() {
         }
         for restarts in [false, true] {
             if restarts {
+                // A node forgets the reply only when it applies the last commit.
+                cluster.wait_converged();
                 (0..3).for_each(|node| cluster.stop(node));
                 (0..3).for_each(|node| cluster.start_node(node));
                 cluster.wait_ready();
@@ -169,7 +172,36 @@ fn statement_with_a_lost_response_neither_commits_nor_keeps_the_lock() {
         let mut client = Connection::concurrent(&cluster, leader, INSERT);
         client.clone().must(&cluster, leader, "DROP TABLE t");
         client.must(&cluster, leader, "COMMIT");
+        let mut reader = Connection::begin(&cluster, leader, "BEGIN CONCURRENT");
+        reader.clone().must(&cluster, leader, "DROP TABLE t");
+        reader.must(&cluster, leader, "COMMIT");
+        wait_transactions(&cluster, leader, [0, 0, 0]);
         assert_rows(&cluster, &[1]);
+    });
+}
+
+#[test]
+fn queued_first_statement_outlives_a_failed_transfer() {
+    simulated(|| {
+        let (cluster, leader) = start(no_idle_timeout);
+        let successor = others(leader)[0];
+        let mut holder = Connection::writing(&cluster, leader, 2);
+        let mut client = Connection::begin(&cluster, leader, "BEGIN");
+        let first = client.send(&cluster, leader, INSERT);
+        wait_transactions(&cluster, leader, [1, 0, 1]);
+        let name = cluster.node(successor).monitor().status().name;
+        let moving = cluster.at(leader, |node| async move {
+            let admin = node.admin();
+            admin.step_down(Some(name), true, WAIT_TIMEOUT, None).await
+        });
+        sleep(Duration::from_millis(50));
+        cluster.cut_off(successor);
+        holder.must(&cluster, leader, "COMMIT");
+        assert!(cluster.join(moving).is_err());
+        assert_eq!(client.receive(&cluster, first), Ok(vec![]));
+        client.must(&cluster, leader, "COMMIT");
+        cluster.heal();
+        assert_rows(&cluster, &[2, 1]);
     });
 }
 

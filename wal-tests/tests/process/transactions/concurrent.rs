@@ -1,7 +1,7 @@
 //! BEGIN CONCURRENT: the option, the fallbacks to the lock, and what ends such a transaction.
 
 use serde_json::{Value, json};
-use wal_tests::databases::{api, at, create};
+use wal_tests::databases::{api, at, create, record, wait_asleep};
 
 use super::{Connection, client, listed, start};
 use crate::security::raw::send;
@@ -125,4 +125,43 @@ fn load_ends_a_concurrent_transaction() {
     assert!(stream.fails("COMMIT", "SQLITE_BUSY").contains("loaded"));
     stream.run(&[BEGIN, ADD, "COMMIT"]);
     assert_eq!(stream.rows(COUNT), json!([[1]]));
+}
+
+#[test]
+fn write_after_a_resent_commit_runs_once() {
+    let cluster = start(1, &[]);
+    let mut stream = Connection::new(&cluster, 0);
+    stream.run(&["CREATE TABLE t(v)", BEGIN, COUNT]);
+    let mut resending = stream.clone();
+    assert_eq!(stream.codes(&["COMMIT", ADD]), ["ok"; 2]);
+    assert_eq!(resending.codes(&["COMMIT", ADD]), ["ok", "OUTCOME_UNKNOWN"]);
+    assert_eq!(stream.rows(COUNT), json!([[1]]));
+}
+
+#[test]
+fn transaction_commits_once_although_its_database_sleeps() {
+    let mut cluster = start(1, &["-database-sleep-after=300ms"]);
+    create(cluster.address(0), "acme");
+    let acme = record(cluster.address(0), "acme");
+    let mut stream = Connection::new(&cluster, 0);
+    stream.address = at(cluster.address(0), "acme");
+    let mut other = stream.clone();
+    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    for _ in 0..2 {
+        other.run(&[BEGIN, ADD, "COMMIT"]);
+        wait_asleep(&mut cluster, &acme);
+        stream.clone().run(&["COMMIT"]);
+    }
+    assert_eq!(other.rows(COUNT), json!([[3]]));
+
+    // A duplicate of this COMMIT would succeed once there is space again.
+    other.run(&[BEGIN, "INSERT INTO t VALUES(zeroblob(20000))"]);
+    let limit = json!({ "size_limit": 1 });
+    let _ = api(cluster.address(0), "PATCH", "/acme/configuration", &limit).expect_json();
+    wait_asleep(&mut cluster, &acme);
+    assert!(
+        other
+            .fails("COMMIT", "OUTCOME_UNKNOWN")
+            .contains("size limit")
+    );
 }
