@@ -438,8 +438,10 @@ fn reject_corrupt_pages(corrupted: &[PageNumber], dir: &Path) -> Result<(), Erro
 
 /// Fails if a replica without a checkpoint record has had a database.
 fn expect_no_database(policy: MembershipPolicy, lock: &StartLock, log: &Log) -> Result<(), Error> {
-    // No operator puts a database of their own into a directory that the host has created.
-    if log.purged().is_some() || (policy == MembershipPolicy::Assigned && !is_remnant(lock)?) {
+    // No operator puts a database of their own into the directory of a member, or into one that
+    // the host has created. Loading the member's file would undo the cluster's later commits.
+    let is_own = policy == MembershipPolicy::Assigned || log.last().is_some();
+    if log.purged().is_some() || (is_own && !is_remnant(lock)?) {
         return Err(Error::Corrupt {
             what: "the checkpoint record is missing".to_owned(),
             file: lock.dir().join(CheckpointRecord::FILE_NAME),

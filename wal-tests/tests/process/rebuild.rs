@@ -230,6 +230,18 @@ fn corrupt_checkpoint_record_triggers_rebuild() {
     cluster.assert_healthy_logs();
 }
 
+/// The file is older than the cluster's data, so no message may advise to load it.
+#[test]
+fn deleted_checkpoint_record_triggers_rebuild() {
+    let mut cluster = filled(3);
+    let node = (cluster.wait_leader() + 1) % 3;
+    let old = raft_id(&cluster, node);
+    let _ = cluster.stop(node);
+    std::fs::remove_file(cluster.data_dir(node).join("checkpoint")).unwrap();
+    cluster.start_node(node);
+    assert_rebuilt(&mut cluster, node, &old);
+}
+
 #[test]
 fn corrupt_reply_cache_triggers_rebuild() {
     let mut cluster = filled(3);
