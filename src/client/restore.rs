@@ -103,6 +103,9 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         let file = file.display().to_string();
         return Ok(json!({ "file": file, "restored": restored_json(&restored) }));
     }
+    if database.is_none() && !Store::open_database(&flags.from)?.is_default() {
+        return Err(UsageError::MissingTarget.into());
+    }
     let cluster = connect(&flags.cluster, database)?;
     if flags.point.source.cluster_name.is_none() {
         // Only the status of the default database has the cluster's name.
