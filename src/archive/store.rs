@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,6 +70,14 @@ pub struct RequestCounts {
     pub others: u64,
 }
 
+/// The directory of a `file://` URL.
+fn directory_of(address: &str) -> Option<std::path::PathBuf> {
+    let url = Url::parse(address).ok();
+    url.filter(|url| url.scheme() == "file")?
+        .to_file_path()
+        .ok()
+}
+
 impl Store {
     /// Opens an archive without sending a request. Credentials come from the environment, the cloud
     /// provider's configuration files or the instance metadata service.
@@ -112,9 +121,7 @@ impl Store {
     /// Returns [`Error::File`] if the directory cannot be created or its parent does not exist.
     /// Otherwise fails in the same cases as [`Store::open`].
     pub fn create(address: &str) -> Result<Self, Error> {
-        let url = Url::parse(address).ok();
-        let directory = url.filter(|url| url.scheme() == "file");
-        if let Some(path) = directory.and_then(|url| url.to_file_path().ok()) {
+        if let Some(path) = directory_of(address) {
             if path.parent().is_some_and(|parent| !parent.exists()) {
                 let reason = "the archive's parent directory does not exist; mount or create it";
                 return Err(Error::file(&path)(io::Error::new(
@@ -203,6 +210,17 @@ impl Store {
     #[must_use]
     pub fn is_default(&self) -> bool {
         self.prefix == self.client.root
+    }
+
+    /// Whether the archive is below `dir` and on the same volume, so that it would be lost with it.
+    #[must_use]
+    pub fn is_within(&self, dir: &std::path::Path) -> bool {
+        let locate =
+            |path: &std::path::Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
+        let own = directory_of(self.url()).and_then(|own| locate(&own));
+        own.is_some_and(|(own, device)| {
+            locate(dir).is_some_and(|(dir, other)| own.starts_with(dir) && device == other)
+        })
     }
 
     /// The timeline that names refer to.

@@ -40,6 +40,8 @@ pub(super) struct Writer {
     pages: PageUploads,
     /// Whether the keys must still be compared with those of the node's last run.
     must_follow_keys: bool,
+    /// Whether the archive is inside the data directory. It is looked up together with the keys.
+    is_misplaced: bool,
     /// Whether this session has recorded the archive's origin, and has seen no conflict since.
     is_origin: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
@@ -53,6 +55,7 @@ impl Writer {
         Self {
             must_follow_keys: context.store.is_default(),
             context,
+            is_misplaced: false,
             is_origin: false,
             is_leading: false,
             has_conflict: false,
@@ -91,6 +94,8 @@ impl Writer {
 
     fn follow_keys(&mut self) -> Result<(), ArchiveError> {
         if self.must_follow_keys {
+            let data_dir = &self.context.database.config().data_dir;
+            self.is_misplaced = self.context.store.is_within(data_dir);
             marks::follow_keys(&self.context)?;
             self.must_follow_keys = false;
             self.leader_probes.reset();
@@ -328,11 +333,19 @@ impl Writer {
                 Problem::warning(format!("this node cannot use {url}: {failure}"), remedy)
             }
         });
+        let problem = problem.or_else(|| self.is_misplaced.then(misplaced));
         database.monitor().report(Check::Archive, problem);
         database
             .archiving()
             .update_archive_status(|status| status.failure = failure);
     }
+}
+
+fn misplaced() -> Problem {
+    Problem::warning(
+        "the archive is inside the data directory, and would be lost with it",
+        "Restart the node with an -archive URL on other storage.",
+    )
 }
 
 /// Describes this cluster in the archive. Only the one whose data a restore would return does so.
