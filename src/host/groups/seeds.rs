@@ -16,7 +16,7 @@ use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Download, Operations};
 use crate::peers::messages::{Bootstrap, Purpose};
 use crate::peers::nodes::Nodes;
-use crate::record::{DatabaseRecord, GroupKey, Source};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::recovery::adoption::{Adopter, Findings, merge};
 use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison::OPTIONAL_STORE_TIMEOUT;
@@ -72,14 +72,18 @@ impl Seeds {
         match plan.source {
             Source::Empty | Source::Undecided => Ok(None),
             Source::Archive => {
-                self.download(Download {
+                let request = Download {
                     source: Some(key.uuid),
                     at: None,
                     index: None,
                     successor: Some(key.id),
                     path,
-                })
-                .await
+                };
+                let data = self.download(request).await?;
+                if data.is_none() && key.uuid == DatabaseId::CATALOG {
+                    self.expect_databases().await?;
+                }
+                Ok(data)
             }
             Source::Survivor { group, .. } => {
                 let data = self.salvage(GroupKey { id: group, ..key }, dir).await?;
@@ -106,6 +110,19 @@ impl Seeds {
         let path = request.path.clone();
         let downloaded = self.operations()?.download(request).await?;
         Ok(downloaded.map(|download| (path, download.settings)))
+    }
+
+    /// A catalog that the archive lacks is rebuilt from the databases. Without any, an empty
+    /// catalog would hide that they are missing.
+    async fn expect_databases(&self) -> Result<()> {
+        if self.operations()?.list().await?.is_empty() && self.adopter.held().await?.is_empty() {
+            return Err(DatabaseError::unavailable(
+                "the cluster had named databases, but the archive has none; put its folder \
+                 `databases` back, or give them up with `wallaby database recover _catalog -from \
+                 survivor`",
+            ));
+        }
+        Ok(())
     }
 
     /// Fetches the data of a fork: the current state from this node's replica of the parent, or an
