@@ -5,4 +5,5 @@
 pub(crate) mod local_scrub;
 pub(crate) mod removal;
 pub(crate) mod reviews;
+pub(crate) mod rollback;
 pub(crate) mod scrub;

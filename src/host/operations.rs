@@ -76,6 +76,12 @@ pub trait Operations: Debug + Send + Sync {
     /// Stores a request to review all databases, because the archive may lack some.
     fn record_loss(&self) -> BoxFuture<'_, Result<(), DatabaseError>>;
 
+    /// Returns those of `expected` that the cluster's own archive lacks entirely, and stores
+    /// requests to review them.
+    fn find_missing(
+        &self,
+        expected: Vec<DatabaseId>,
+    ) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>>;
     /// Updates the view. The default database's leader also reads what commands have recorded.
     fn probe(&self) -> BoxFuture<'_, ()>;
 

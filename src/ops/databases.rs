@@ -247,6 +247,15 @@ impl Operations for DatabaseOperations {
         }))
     }
 
+    fn find_missing(
+        &self,
+        expected: Vec<DatabaseId>,
+    ) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>> {
+        Box::pin(self.run(&self.limits.listings, move |archives| {
+            archives.find_missing(expected)
+        }))
+    }
+
     fn probe(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(archiver) = self.archiver.get() {

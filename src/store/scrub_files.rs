@@ -71,6 +71,21 @@ pub enum Depth {
     Pages,
 }
 
+/// The highest index that a closed replica has, or knows to be committed.
+///
+/// # Errors
+///
+/// The identity or the log is missing, unreadable or corrupt.
+pub fn log_end(dir: &Path, group: GroupId) -> Result<u64, Error> {
+    let path = dir.join(identity::FILE);
+    let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
+    let identity = LogIdentity {
+        cluster: ClusterId(group.0),
+        node: Identity::decode(&bytes, &path)?.raft_id,
+    };
+    Ok(Log::verify(&dir.join("log"), identity)?)
+}
+
 /// Verifies a sleeping replica without changing it. Returns `false` if its pages were not read,
 /// as when it needs recovery, or is so large that a client would wait for the reading to end.
 ///
@@ -78,12 +93,6 @@ pub enum Depth {
 ///
 /// The first file that is missing, unreadable or corrupt.
 pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, Error> {
-    let path = dir.join(identity::FILE);
-    let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
-    let identity = LogIdentity {
-        cluster: ClusterId(group.0),
-        node: Identity::decode(&bytes, &path)?.raft_id,
-    };
     let record = CheckpointRecord::verify(dir)?;
     settings::verify(dir)?;
     reply_cache::verify(dir)?;
@@ -99,7 +108,7 @@ pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, E
         });
     }
     // A log of any size is read, because a replica without its log cannot vote.
-    check_log_end(dir, &record, Log::verify(&dir.join("log"), identity)?)?;
+    check_log_end(dir, &record, log_end(dir, group)?)?;
     if depth == Depth::SmallFiles || !record.is_closed || record.stamp.bytes > CLOSED_BYTES_MAX {
         return Ok(false);
     }

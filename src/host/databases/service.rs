@@ -34,10 +34,11 @@ use crate::lifecycle::table::ReplicaTable;
 use crate::maintenance::local_scrub::LocalScrub;
 use crate::maintenance::removal::{empty_trash, remove_purged, remove_tombstoned};
 use crate::maintenance::reviews::Reviewer;
+use crate::maintenance::rollback::RollbackCheck;
 use crate::peers::messages::{
-    Archive, Await, Call, Discard, Displace, Evict, Flush, GetReport, HOSTS, HasReplica,
-    ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request, Statistics, Wake,
-    decode, encode,
+    Archive, Await, Call, CompareSleepers, Discard, Displace, Evict, Flush, GetReport, HOSTS,
+    HasReplica, ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request,
+    Statistics, Wake, decode, encode,
 };
 use crate::peers::nodes::Nodes;
 use crate::recovery::adoption::Adopter;
@@ -127,7 +128,8 @@ impl Databases {
         let supervisor = Supervisor::new(&catalog, &nodes, &table, &inventory, &opener, &tasks);
         let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
         let archiving = operations.clone().filter(|_| default.config().is_archived);
-        let reviewer = Reviewer::new(&catalog, &nodes, &table, archiving);
+        let reviewer = Reviewer::new(&catalog, &nodes, &table, archiving.clone());
+        let rollback_check = RollbackCheck::new(&catalog, &nodes, &table, &directory);
         let catalog_bootstrapper = CatalogBootstrapper::new(
             default,
             &catalog,
@@ -193,6 +195,7 @@ impl Databases {
             catalog_bootstrapper: Arc::clone(&catalog_bootstrapper),
             gatherer: Arc::clone(&gatherer),
             local_scrub: Arc::clone(&local_scrub),
+            rollback_check: Arc::clone(&rollback_check),
         });
         nodes.endpoint(HOSTS).serve(Arc::new(Service {
             handlers,
@@ -255,7 +258,12 @@ impl Databases {
             // The remaining tasks would take a catalog that is not loaded yet for an empty one.
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
-            tasks.spawn("review archives", reviewer.run());
+            tasks.spawn("review archives", Arc::clone(&reviewer).run());
+            if let Some(archiving) = archiving {
+                let comparing =
+                    Arc::clone(&rollback_check).compare_with_archive(archiving, reviewer);
+                tasks.spawn("compare sleepers with the archive", comparing);
+            }
             tasks.spawn("reconcile", reconciler.run());
             tasks.spawn("save records", Arc::clone(&adopter).save_records());
             tasks.spawn("merge the archived catalog", adopter.merge_late());
@@ -268,7 +276,7 @@ impl Databases {
             let scanning = scan(catalog, nodes, table, inventory, directory, default);
             tasks.spawn("scan replicas", scanning);
             tasks.spawn("visit replicas", Arc::clone(&local_scrub).visit());
-            tasks.spawn("scrub replicas", local_scrub.run());
+            tasks.spawn("scrub replicas", local_scrub.run(rollback_check));
         });
         databases
     }
@@ -347,6 +355,7 @@ struct Handlers {
     catalog_bootstrapper: Arc<CatalogBootstrapper>,
     gatherer: Arc<Gatherer>,
     local_scrub: Arc<LocalScrub>,
+    rollback_check: Arc<RollbackCheck>,
 }
 
 impl Handlers {
@@ -399,6 +408,9 @@ impl Handlers {
             Request::ListRecords(call) => {
                 respond(call, |ListRecords(after)| self.adopter.list(after))
             }
+            Request::CompareSleepers(call) => respond(call, |CompareSleepers(commits)| {
+                self.rollback_check.compare(commits).map(Ok)
+            }),
             Request::Archive(call) => respond(call, |Archive(key)| archive_here(&self.table, key)),
             Request::Scrub(call) => respond(call, |call| self.local_scrub.serve(call).map(Ok)),
             Request::Statistics(call) => respond(call, |Statistics(scope, action)| {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::findings::{add_evidence, compare_archives, compare_settings};
+use super::findings::{add_evidence, clean_databases, compare_archives, compare_settings};
 use super::fitness::Survey;
 use super::judge::{Intent, Judge};
 use crate::catalog::store::CatalogStore;
@@ -21,6 +21,7 @@ use crate::lifecycle::reporter::Reporter;
 use crate::maintenance::reviews::Reviewer;
 use crate::peers::messages::{DatabaseProblem, Evidence, GetEvidence};
 use crate::peers::nodes::{NodeList, Nodes};
+use crate::record::DatabaseId;
 use mutants::Bug;
 use replica::Database;
 use runtime::checks::{Check, Problem};
@@ -138,6 +139,10 @@ impl Assessor {
         add_evidence(&mut checks, &nodes, &evidence, recent);
         compare_settings(&mut checks, &nodes, &evidence);
         compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
+        if stale.is_none() && evidence.len() == nodes.0.len() {
+            let clean = clean_databases(&checks, &records, &evidence);
+            self.add_missing_archives(&mut checks, clean).await;
+        }
         if mutants::is(Bug::DiskProblemIgnored) {
             checks
                 .findings
@@ -181,6 +186,22 @@ impl Assessor {
             judge.doubt(database);
         }
         judge.finish()
+    }
+
+    async fn add_missing_archives(&self, checks: &mut ClusterHealth, clean: Vec<DatabaseId>) {
+        for uuid in self.reviewer.find_missing(clean).await {
+            let problem = Problem::critical(
+                "The archive has lost all objects of a database.",
+                "Wait while the cluster uploads it again, and find out what has deleted them.",
+            );
+            let name = self.catalog.label(uuid);
+            checks.add(
+                Check::ArchiveIntegrity,
+                self.nodes.own(),
+                Some(&name),
+                problem,
+            );
+        }
     }
 
     /// Brings the members and the records up to date. Returns the database for which that failed.

@@ -2,10 +2,12 @@
 //! promise is dropped on the way here, and nothing is added to the verdict afterwards.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::maintenance::reviews::differing_views;
 use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
+use crate::record::{DatabaseId, DatabaseRecord};
 use runtime::checks::{Check, Problem, Severity, Topic};
 use runtime::health_report::{ClusterHealth, ScrubAges};
 use runtime::promises::Promise;
@@ -49,6 +51,32 @@ pub(super) fn add_evidence(
             }
         }
     }
+}
+
+/// The databases that sleep and are clean on all nodes, and that the archive must therefore have.
+/// Returns none while the archive is in doubt anyway, or may be that of another cluster.
+pub(super) fn clean_databases(
+    checks: &ClusterHealth,
+    records: &[Arc<DatabaseRecord>],
+    evidence: &BTreeMap<String, Evidence>,
+) -> Vec<DatabaseId> {
+    let doubts = [Check::Archive, Check::ArchiveConfig, Check::ArchiveTimeline];
+    let mut findings = checks.findings.iter();
+    if findings.any(|found| doubts.iter().any(|check| found.check == *check))
+        || evidence.values().any(|node| !node.has_current_inventory)
+    {
+        return Vec::new();
+    }
+    let is_clean = |record: &&Arc<DatabaseRecord>| {
+        let group = record.group.filter(|_| record.source.is_none());
+        group.is_some_and(|id| {
+            evidence
+                .values()
+                .all(|node| !node.replicas.contains_key(&id))
+        })
+    };
+    let clean = records.iter().filter(is_clean);
+    clean.map(|record| record.uuid).collect()
 }
 
 /// Adds the settings in which a node would serve requests differently from the others.

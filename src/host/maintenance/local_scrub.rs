@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::rollback::RollbackCheck;
 use crate::catalog::store::CatalogStore;
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::inventory::{HEALTH_CHECK_WAIT, Inventory};
@@ -180,7 +181,7 @@ impl LocalScrub {
 
     /// Reads the times of the last scrubs, and the small files of the sleeping replicas. Then
     /// scrubs the replicas that have missed their weekly visit. Runs until the host closes.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>, rollback_check: Arc<RollbackCheck>) {
         let groups = self.groups();
         let this = Arc::clone(&self);
         blocking(move || {
@@ -196,6 +197,7 @@ impl LocalScrub {
             sleep(PAUSE_MAX / 10).await;
         }
         // The cluster is not known to be redundant meanwhile, so these reads are not paced.
+        rollback_check.compare_with_peers().await;
         for (key, _) in self.groups() {
             self.verify_asleep(key, Depth::SmallFiles).await;
         }

@@ -31,6 +31,16 @@ pub(crate) struct Reviewer {
     reviews_max: usize,
     /// Since when the nodes have seen different archives.
     differ_since: Mutex<Option<Instant>>,
+    listing: Mutex<Listing>,
+}
+
+/// The last listing of the databases in the archive.
+#[derive(Default)]
+struct Listing {
+    at: Option<Instant>,
+    missing: Vec<DatabaseId>,
+    /// Whether an operator has asked for the status since.
+    is_wanted: bool,
 }
 
 /// The databases that each request still waits for.
@@ -50,6 +60,7 @@ impl Reviewer {
             operations,
             reviews_max: (table.policy().open_max / 4).clamp(1, 8),
             differ_since: Mutex::default(),
+            listing: Mutex::default(),
         })
     }
 
@@ -89,6 +100,32 @@ impl Reviewer {
         self.differ_since
             .lock()
             .is_some_and(|since| since.elapsed() > SPLIT_AFTER)
+    }
+
+    /// Returns those of the `clean` databases that were missing in the last listing. They never
+    /// read the store themselves. The store bills each listing, so one is made only when it is due.
+    pub(crate) async fn find_missing(&self, clean: Vec<DatabaseId>) -> Vec<DatabaseId> {
+        let Some(operations) = self.operations.as_ref().filter(|_| !clean.is_empty()) else {
+            return Vec::new();
+        };
+        let expected = Vec::from_iter(clean.into_iter().chain([DatabaseId::CATALOG]));
+        {
+            let mut listing = self.listing.lock();
+            let pause = if listing.is_wanted || !listing.missing.is_empty() {
+                INTERVAL * u32::try_from(expected.len().div_ceil(DATABASES_PER_SECOND)).unwrap_or(1)
+            } else {
+                LISTING_INTERVAL
+            };
+            if listing.at.is_some_and(|at| at.elapsed() < pause) {
+                return listing.missing.clone();
+            }
+            (listing.at, listing.is_wanted) = (Some(Instant::now()), false);
+        }
+        // A listing that takes longer still stores its requests, which the leader then reports.
+        let listed = timeout(PROBE_TIMEOUT, operations.find_missing(expected)).await;
+        let missing = listed.ok().and_then(Result::ok).unwrap_or_default();
+        self.listing.lock().missing.clone_from(&missing);
+        missing
     }
 
     /// Works on the requests in the archive. Runs until the host closes.
@@ -193,7 +230,7 @@ impl Reviewer {
     }
 
     /// Asks every node that may lead the database. Returns whether nothing is left to do.
-    async fn request(&self, review: Review) -> bool {
+    pub(super) async fn request(&self, review: Review) -> bool {
         let mut names: Vec<String> = match self.catalog.by_uuid(review.uuid) {
             _ if review.uuid == DatabaseId::CATALOG => {
                 self.nodes.list().0.keys().cloned().collect()
@@ -228,6 +265,7 @@ impl Reviewer {
     /// Has `leader` look at the archive, and waits briefly for that.
     pub(crate) async fn probe(&self, leader: &str) {
         if self.operations.is_some() {
+            self.listing.lock().is_wanted = true;
             let local = Box::pin(self.probe_here());
             drop(
                 self.nodes
@@ -283,5 +321,8 @@ pub(crate) fn differing_views<'a>(
 
 const SPLIT_AFTER: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(1);
+const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
+/// Limits the rate of the listings that the status asks for.
+const DATABASES_PER_SECOND: usize = 200;
 const PAUSE_MAX: Duration = Duration::from_secs(16);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(400);

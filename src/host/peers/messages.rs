@@ -86,6 +86,7 @@ calls! {
     Examine, Control, Examine => Option<Survivor>;
     RecoverCatalog, Control, RecoverCatalog => Option<String>;
     ListRecords, Data, ListRecords => Vec<ReplicaRecord>;
+    CompareSleepers, Data, CompareSleepers => Vec<(GroupKey, Commit)>;
     Archive, Control, Archive => bool;
     Scrub, Control, Scrub => Scrubbed;
     Review, Control, Review => bool;
@@ -177,6 +178,10 @@ pub(crate) struct RecoverCatalog(pub(crate) Option<RecoverFrom>);
 /// Asks a node for the next records beside its replicas, in the order of their groups.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct ListRecords(pub(crate) Option<GroupId>);
+
+/// Gives the last commits of some clean replicas. The response has the node's newer ones.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct CompareSleepers(pub(crate) Vec<(GroupKey, Commit)>);
 
 /// A record with its version, which the record's own encoding omits.
 pub(crate) type ReplicaRecord = (i64, DatabaseRecord);

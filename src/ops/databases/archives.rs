@@ -1,10 +1,11 @@
 //! Finds and downloads named databases in the archives of `-archive` and `-auto-restore`. Blocks.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use archive::{
-    ArchiveKey, Catalog, ClusterName, Depth, Error, State, Store, Tag, TagKind, Target, Timeline,
-    TimelineId, Window, log, timestamp, windows_json,
+    ArchiveKey, Catalog, ClusterName, Depth, Error, Mark, State, Store, Tag, TagKind, Target,
+    Timeline, TimelineId, Window, log, timestamp, windows_json,
 };
 use host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
 use serde_json::{Value, json};
@@ -175,7 +176,7 @@ impl Archives {
         };
         let catalog = timelines(Some(own.clone()), Some(DatabaseId::CATALOG))?;
         Ok(catalog.as_ref().map_or(Ok(None), restorable)?.is_none()
-            || archive::Mark::Renamed.exists(&own)?)
+            || Mark::Renamed.exists(&own)?)
     }
 
     /// The databases of the archive from which the catalog is restored. A copy that recovers its
@@ -189,6 +190,20 @@ impl Archives {
         }
         let uuids = ids.iter().filter_map(|id| id.parse().ok());
         Ok(uuids.filter(|uuid| *uuid != DatabaseId::CATALOG).collect())
+    }
+
+    pub(super) fn find_missing(&self, mut ids: Vec<DatabaseId>) -> Result<Vec<DatabaseId>, Error> {
+        let Some((store, _)) = &self.own else {
+            return Ok(Vec::new());
+        };
+        let stored = BTreeSet::from_iter(store.database_ids()?);
+        ids.retain(|id| !stored.contains(&id.to_string()));
+        match ids[..] {
+            [] => {}
+            [id] => Mark::Damaged(id.to_string()).create(store)?,
+            _ => Mark::Lost(0).create(store)?,
+        }
+        Ok(ids)
     }
 
     /// `None` also for a database that was lost before its first snapshot was stored.

@@ -8,8 +8,9 @@ use std::process::Command;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep};
+use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep, wait_settled};
 use wal_tests::process::run;
+use wal_tests::third_party::copy;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
 use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
@@ -246,7 +247,7 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
     }
     let synced = Archive::new();
     cluster.stop(0);
-    wal_tests::third_party::copy(&archive.path("archive"), &synced.path("archive"));
+    copy(&archive.path("archive"), &synced.path("archive"));
     start(&mut cluster);
     let mut copy = synced.start(1, &[]);
     assert_eq!(status_with(&mut copy, &new), 401);
@@ -417,7 +418,7 @@ fn archive_on_separate_disks_is_reported_without_named_databases() {
     disks.sort_by_key(|disk| disk.join("wallaby").exists());
     kill_all(&mut cluster);
     fs::remove_dir_all(&disks[0]).unwrap();
-    wal_tests::third_party::copy(&disks[1], &disks[0]);
+    copy(&disks[1], &disks[0]);
     start_on(&mut cluster, 0, "one");
     cluster.wait("the node to listen", fixture::problems);
     start_on(&mut cluster, 1, "other");
@@ -532,4 +533,126 @@ fn volume_that_returns_after_its_replacement_counts_only_when_repaired() {
     cluster.kill(1);
     insert(&mut cluster, "acme", 2);
     expect_rows(&mut cluster, "acme", &[1, 2]);
+}
+
+#[test]
+fn deleted_archive_of_a_sleeper_is_uploaded_again() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[SLEEPY]);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    let own = format!("archive/databases/{}", acme["DbId"].as_str().unwrap());
+    // The open catalog knows that it has lost its history, which an operator must acknowledge.
+    for (folder, has_gap) in [(&*own, false), ("archive/databases", true)] {
+        wait_asleep(&mut cluster, &acme);
+        fixture::wait_healthy(&mut cluster);
+        fs::remove_dir_all(archive.path(folder)).unwrap();
+        wait_unrecoverable(&mut cluster);
+        archive.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
+        if has_gap {
+            remedy(&mut cluster, "gap before");
+        }
+    }
+}
+
+#[track_caller]
+fn wait_unrecoverable(cluster: &mut ProcessCluster) {
+    cluster.wait("the promise to break", |cluster| {
+        let output = fixture::status(cluster).err().ok_or("the status passes")?;
+        output
+            .contains("Recoverable: no")
+            .then_some(())
+            .ok_or(output)
+    });
+}
+
+#[test]
+fn restore_without_the_named_databases_is_not_healthy() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[SLEEPY]);
+    create_archived(&archive, &mut cluster, "acme", 1);
+    archive.extend(&mut cluster, 1);
+    wipe_all(&mut cluster);
+    fs::rename(archive.path("archive/databases"), archive.path("away")).unwrap();
+    start(&mut cluster);
+    assert_eq!(remedy(&mut cluster, "the archive has none"), "databases");
+    fs::rename(archive.path("away"), archive.path("archive/databases")).unwrap();
+    expect_rows(&mut cluster, "acme", &[1]);
+}
+
+/// Writes a second row, and then puts back the volumes that these nodes had before.
+fn go_back_in_time(cluster: &mut ProcessCluster, nodes: &[usize]) {
+    create(cluster.address(0), "acme");
+    let acme = record(cluster.address(0), "acme");
+    let snapshot = |cluster: &ProcessCluster, node| cluster.data_dir(node).with_extension("old");
+    for row in [1, 2] {
+        insert(cluster, "acme", row);
+        wait_asleep(cluster, &acme);
+        wait_settled(cluster);
+        for node in 0..cluster.size() {
+            cluster.stop(node);
+        }
+        for &node in nodes {
+            if row == 1 {
+                copy(cluster.data_dir(node), &snapshot(cluster, node));
+            } else {
+                // The default database would give the node away, unless that was idle meanwhile.
+                let [own, old] = [cluster.data_dir(node), &snapshot(cluster, node)].map(|dir| {
+                    dir.join("databases")
+                        .join(acme["group_id"].as_str().unwrap())
+                });
+                renameat_with(CWD, &own, CWD, &old, RenameFlags::EXCHANGE).unwrap();
+            }
+        }
+        start(cluster);
+    }
+}
+
+#[test]
+fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY]);
+    go_back_in_time(&mut cluster, &[1, 2]);
+    let printed = remedy(&mut cluster, "No majority");
+    assert_eq!(printed, "wallaby database recover -all");
+    command(&cluster, &["database", "recover", "-all", "-yes"]);
+    expect_rows(&mut cluster, "acme", &[1, 2]);
+}
+
+#[test]
+fn archive_that_is_ahead_of_a_sleeper_is_reported() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[SLEEPY]);
+    go_back_in_time(&mut cluster, &[0]);
+    cluster.wait_problem(0, "archive_timeline", &["acme"]);
+    assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1, 2]);
+}
+
+#[test]
+fn commands_without_a_database_spare_the_default_one() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let acme = create_archived(&archive, &mut cluster, "acme", 1);
+    let file = archive.path("backup.db");
+    let url = format!(
+        "{}/databases/{}",
+        archive.url,
+        acme["DbId"].as_str().unwrap()
+    );
+    let backup = ["backup", file.to_str().unwrap()];
+    for arguments in [&backup[..], &["restore", &url, "-yes"]] {
+        let output = run(&[arguments, &["-host", cluster.address(0)]].concat());
+        assert_contains(&printed(&output).unwrap_err(), "-database NAME");
+    }
+    assert!(!file.exists());
+    command(&cluster, &[&backup[..], &["-database=default"]].concat());
+}
+
+#[test]
+fn archive_inside_the_data_directory_is_reported() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let url = format!("file://{}/archive", cluster.data_dir(0).display());
+    cluster.stop(0);
+    cluster.arguments(0).insert(0, format!("-archive={url}"));
+    cluster.start_node(0);
+    cluster.wait_problem(0, "archive", &["inside the data directory"]);
+    wait_unrecoverable(&mut cluster);
 }

@@ -1,0 +1,164 @@
+//! Notices after a start that the volume has gone back in time, as when a snapshot is restored.
+//!
+//! A sleeping replica on such a volume is intact and clean, and no leader would ever tell it apart.
+//! All clean replicas of a group have the same last commit, though, and so has the archive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::reviews::Reviewer;
+use crate::catalog::store::CatalogStore;
+use crate::lifecycle::directory::Directory;
+use crate::lifecycle::machine::{Condition, Event, Need};
+use crate::lifecycle::table::ReplicaTable;
+use crate::operations::{Commit, Operations};
+use crate::peers::messages::{CompareSleepers, HOSTS, Review};
+use crate::peers::nodes::Nodes;
+use crate::record::GroupKey;
+use pages::{CheckpointRecord, DiskTarget, disk_call};
+use replica::scrub_files;
+use runtime::blocking::blocking;
+use wal::{ClusterId, ClusterVersion};
+
+/// Compares this node's sleeping replicas with the other copies of their databases.
+pub(crate) struct RollbackCheck {
+    catalog: Arc<CatalogStore>,
+    nodes: Arc<Nodes>,
+    table: Arc<ReplicaTable>,
+    directory: Directory,
+}
+
+impl RollbackCheck {
+    pub(crate) fn new(
+        catalog: &Arc<CatalogStore>,
+        nodes: &Arc<Nodes>,
+        table: &Arc<ReplicaTable>,
+        directory: &Directory,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            catalog: Arc::clone(catalog),
+            nodes: Arc::clone(nodes),
+            table: Arc::clone(table),
+            directory: directory.clone(),
+        })
+    }
+
+    /// Both sides learn from each exchange, so a node that is down is compared when it starts.
+    pub(crate) async fn compare_with_peers(&self) {
+        if self.nodes.endpoint(HOSTS).cluster_version() < ClusterVersion::V0_5 {
+            return;
+        }
+        let own = self.nodes.own();
+        let records = self.catalog.select(|record| record.nodes.contains(own));
+        let keys = Vec::from_iter(records.iter().filter_map(|record| record.key()));
+        let commits = &self.clean_commits(keys).await;
+        let nodes = self.nodes.list();
+        let peers = nodes.0.keys().filter(|name| *name != own);
+        join_all(peers.map(|peer| async move {
+            for page in commits.chunks(PAGE_REPLICAS) {
+                let request = CompareSleepers(page.to_vec());
+                let Ok(theirs) = self.nodes.call(peer, &request, TIMEOUT).await else {
+                    return;
+                };
+                self.compare(theirs).await;
+            }
+        }))
+        .await;
+    }
+
+    /// Gives up the replicas that lack a commit of another node's clean one, and returns the
+    /// commits that the other node lacks. Serves [`CompareSleepers`].
+    pub(crate) async fn compare(&self, theirs: Vec<(GroupKey, Commit)>) -> Vec<(GroupKey, Commit)> {
+        let keys = theirs.iter().map(|(key, _)| *key);
+        let held = keys.filter(|key| self.catalog.held_by(*key, self.nodes.own()).is_some());
+        let mut newer = Vec::new();
+        for (key, own) in self.clean_commits(held.collect()).await {
+            let index = theirs.iter().find(|(other, _)| *other == key);
+            let index = index.map_or(0, |(_, commit)| commit.index());
+            if own.index() > index {
+                newer.push((key, own));
+            } else if own.index() < index {
+                self.give_up_unless_logged(key, index).await;
+            }
+        }
+        newer
+    }
+
+    /// A replica that has lost an acknowledged entry must not vote again. Its files remain, for the
+    /// repair or a recovery.
+    async fn give_up_unless_logged(&self, key: GroupKey, index: u64) {
+        let Ok(Ok(lock)) = timeout(TIMEOUT, self.table.lock(key, Need::Files)).await else {
+            return;
+        };
+        let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
+        let give_up = move || {
+            let _lock = lock;
+            let dir = directory.replica(key.id);
+            let end = scrub_files::log_end(&dir, key.id);
+            if directory.is_dirty(key) || !end.is_ok_and(|end| end < index) {
+                return;
+            }
+            tracing::warn!(group = %key.id, "a sleeping replica has gone back in time");
+            // If this fails, the next start finds the difference again.
+            drop(std::fs::remove_file(dir.join(replica::files::IDENTITY)));
+            table.handle(key, Event::Scanned(Condition::Broken));
+        };
+        blocking(move || disk_call(DiskTarget::Directory, give_up)).await;
+    }
+
+    /// Only the archive can show that all nodes have gone back together. The first node of each
+    /// database has a difference reviewed, whose checks then report it.
+    pub(crate) async fn compare_with_archive(
+        self: Arc<Self>,
+        operations: Arc<dyn Operations>,
+        reviewer: Arc<Reviewer>,
+    ) {
+        while self.catalog.refresh().await.is_err() {
+            sleep(PAUSE_MIN * 10).await;
+        }
+        let own = self.nodes.own();
+        let records = self
+            .catalog
+            .select(|record| record.nodes.first() == Some(own));
+        for key in records.iter().filter_map(|record| record.key()) {
+            let Some((_, commit)) = self.clean_commits(vec![key]).await.pop() else {
+                continue;
+            };
+            let started = Instant::now();
+            match operations.examine(key.uuid, Vec::new()).await {
+                Ok(Some(copy)) if copy.end == commit => {}
+                Ok(_) => {
+                    let review = Review {
+                        uuid: key.uuid,
+                        verifies: false,
+                        selects: false,
+                    };
+                    reviewer.request(review).await;
+                }
+                // An outage must not wake all databases. Their weekly visits make up for it.
+                Err(_) => sleep(TIMEOUT).await,
+            }
+            sleep(started.elapsed().clamp(PAUSE_MIN, TIMEOUT)).await;
+        }
+    }
+
+    /// The last commits of those replicas that sleep and are clean.
+    async fn clean_commits(&self, keys: Vec<GroupKey>) -> Vec<(GroupKey, Commit)> {
+        let directory = self.directory.clone();
+        let read = move |key: GroupKey| {
+            let load = || CheckpointRecord::load(&directory.replica(key.id));
+            let record = disk_call(DiskTarget::Directory, load).ok()??;
+            let commit = Commit::new(ClusterId(key.id.0), record.data?, record.hash);
+            // The mark is read last, because the replica may wake at any time.
+            (!directory.is_dirty(key)).then_some((key, commit))
+        };
+        blocking(move || keys.into_iter().filter_map(read).collect()).await
+    }
+}
+
+const PAGE_REPLICAS: usize = 500;
+const TIMEOUT: Duration = Duration::from_secs(5);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
