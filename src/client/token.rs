@@ -47,7 +47,8 @@ enum Action {
         libsql_timeout: Option<String>,
         /// Run the transactions of libSQL clients as BEGIN CONCURRENT. The application must retry
         /// those that fail with a conflict.
-        #[arg(long)]
+        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
         libsql_concurrent: bool,
     },
     /// Replace the signing key, which ends the tokens of all databases.
