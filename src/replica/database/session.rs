@@ -301,6 +301,7 @@ impl Runner {
     fn record_progress(&mut self, progress: Progress, handle: Option<TransactionHandle>) {
         let last = progress.results.last();
         let is_open = last.map_or(!self.is_autocommit(), |result| !result.is_autocommit);
+        let rollback = self.forced_rollback(&progress.results);
         let segment = Arc::make_mut(&mut self.segment);
         segment.advance(&progress.results);
         segment.state = progress.state;
@@ -309,7 +310,9 @@ impl Runner {
             let bytes_max = &mut segment.result_bytes_max;
             *bytes_max = bytes_max.saturating_sub(progress.result_bytes);
         }
-        if !is_open {
+        if let Some(code) = rollback {
+            self.transaction = TransactionState::Aborted(code);
+        } else if !is_open {
             self.transaction = TransactionState::Autocommit;
         } else if let Some(handle) = handle {
             self.transaction = TransactionState::Open(handle);
@@ -321,6 +324,20 @@ impl Runner {
             let reason = "a write cannot follow a streamed query";
             self.failure = Some(StepError::new(ErrorCode::OTHER, reason));
         }
+    }
+
+    /// The error with which SQLite has rolled the transaction back in the last of these steps,
+    /// unless the client has asked for that. A batch reports it like any other failed statement.
+    fn forced_rollback(&self, results: &[StepResult]) -> Option<ErrorCode> {
+        let (last, earlier) = results.split_last()?;
+        let StepOutcome::Failed(error) = &last.outcome else {
+            return None;
+        };
+        let previous = earlier.last();
+        let was_open = !previous.map_or(self.is_autocommit(), |result| result.is_autocommit);
+        let is_requested = error.code.is_constraint()
+            || self.segment.steps.get(earlier.len())?.boundary().is_some();
+        (was_open && last.is_autocommit && !is_requested).then_some(error.code)
     }
 
     /// Fails the steps after a repeated COMMIT, if the first request may have run them too.

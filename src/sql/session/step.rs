@@ -212,6 +212,12 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
+    /// Whether a constraint has failed, or a trigger has raised an error.
+    #[must_use]
+    pub const fn is_constraint(self) -> bool {
+        matches!(self, Self::Sqlite(code) if code & 0xff == ffi::SQLITE_CONSTRAINT)
+    }
+
     /// `SQLITE_BUSY`: nothing was committed, and the statement or transaction can be retried.
     pub const BUSY: Self = Self::Sqlite(ffi::SQLITE_BUSY);
     /// `SQLITE_BUSY_SNAPSHOT`: the transaction cannot write, because its snapshot is outdated.

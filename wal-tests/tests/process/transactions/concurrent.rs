@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use wal_tests::databases::{api, at, create, record, wait_asleep};
+use wal_tests::process::run;
 
 use super::{Connection, client, listed, start};
 use crate::security::raw::send;
@@ -18,11 +19,13 @@ fn option_of_a_user_or_a_token_overrides_begin() {
     let file = UsersFile::new(&json!([{"username": "*", "perms": ["all"]}, ann]));
     let cluster = start(1, &["-auth", file.text()]);
     create(cluster.address(0), "acme");
-    let path = "/acme/auth/tokens?libsql_concurrent=true";
-    let token = api(cluster.address(0), "POST", path, &json!({})).expect_json();
+    let command = ["token", "create", "acme", "-libsql-concurrent"];
+    let token = run(&[&command[..], &["-host", cluster.address(0)]].concat()).stdout;
     let mut tenant = Connection::new(&cluster, 0);
     tenant.address = at(cluster.address(0), "acme");
-    tenant.stream = tenant.stream.with_token(token["jwt"].as_str().unwrap());
+    tenant.stream = tenant
+        .stream
+        .with_token(str::from_utf8(&token).unwrap().trim());
     for mut one in [Connection::new(&cluster, 0).with_user("ann"), tenant] {
         let mut other = one.clone();
         one.run(&["CREATE TABLE t(v)", "BEGIN", ADD]);
@@ -164,4 +167,25 @@ fn transaction_commits_once_although_its_database_sleeps() {
             .fails("COMMIT", "OUTCOME_UNKNOWN")
             .contains("size limit")
     );
+}
+
+#[test]
+fn nothing_commits_after_sqlite_has_rolled_back_a_transaction_in_a_batch() {
+    let mut cluster = start(1, &["-database-sleep-after=300ms"]);
+    create(cluster.address(0), "acme");
+    let acme = record(cluster.address(0), "acme");
+    let limit = json!({ "size_limit": 100_000 });
+    let _ = api(cluster.address(0), "PATCH", "/acme/configuration", &limit).expect_json();
+    wait_asleep(&mut cluster, &acme);
+    let mut stream = Connection::new(&cluster, 0);
+    stream.address = at(cluster.address(0), "acme");
+    let large = "INSERT INTO t VALUES(zeroblob(20000000))";
+    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    stream.fails(large, "SQLITE_FULL");
+    stream.fails(ADD, "SQLITE_FULL");
+    stream.run(&["ROLLBACK", BEGIN, ADD]);
+    assert_eq!(stream.codes(&[large, ADD, "COMMIT"]), ["SQLITE_FULL"; 3]);
+    let codes = stream.codes(&["BEGIN", ADD, large, ADD, "COMMIT"]);
+    assert_eq!(codes[2..], ["SQLITE_FULL"; 3]);
+    assert_eq!(stream.rows(COUNT), json!([[0]]));
 }
