@@ -33,6 +33,7 @@ pub(crate) async fn scan(
     let mut is_confirmed = false;
     loop {
         close_deleted(&table, &inventory, &directory).await;
+        repeat_marks(&table, &directory).await;
         // A copy that still replays its log does not list every replica that this node needs.
         let mut has_caught_up =
             is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
@@ -128,6 +129,21 @@ fn find_unusable(
         (!directory.is_writable(key.id)).then_some((*key, Condition::Suspect))
     });
     Ok(found.collect())
+}
+
+/// Marks the open replicas as dirty for which that has failed, as on a full disk. After a restart,
+/// such a replica would pass for clean, and the members that lag behind it for rolled back.
+async fn repeat_marks(table: &Arc<ReplicaTable>, directory: &Directory) {
+    let (table, directory) = (Arc::clone(table), directory.clone());
+    blocking(move || {
+        for key in table.all().iter().map(|replica| replica.key()) {
+            if !directory.is_dirty(key) && table.get(key).is_some() {
+                // The next scan tries again.
+                drop(directory.mark_dirty(key));
+            }
+        }
+    })
+    .await;
 }
 
 /// Closes the open replicas whose files were deleted, so that they are found to be broken. They

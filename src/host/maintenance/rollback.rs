@@ -147,13 +147,18 @@ impl RollbackCheck {
 
     /// The last commits of those replicas that sleep and are clean.
     async fn clean_commits(&self, keys: Vec<GroupKey>) -> Vec<(GroupKey, Commit)> {
-        let directory = self.directory.clone();
+        let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
         let read = move |key: GroupKey| {
             let load = || CheckpointRecord::load(&directory.replica(key.id));
             let record = disk_call(DiskTarget::Directory, load).ok()??;
             let commit = Commit::new(ClusterId(key.id.0), record.data?, record.hash);
-            // The mark is read last, because the replica may wake at any time.
-            (!directory.is_dirty(key)).then_some((key, commit))
+            // The state is read last, because the replica may wake at any time. A full disk may
+            // have prevented the mark.
+            let is_clean = record.is_closed
+                && table.get(key).is_none()
+                && table.condition(key) == Condition::Clean
+                && !directory.is_dirty(key);
+            is_clean.then_some((key, commit))
         };
         blocking(move || keys.into_iter().filter_map(read).collect()).await
     }

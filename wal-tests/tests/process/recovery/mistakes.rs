@@ -618,6 +618,34 @@ fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
 }
 
 #[test]
+fn lagging_sleeper_counts_although_its_peer_could_not_mark_itself() {
+    let flag = "-database-sleep-after";
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[flag, "300ms"]);
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    let acme = record(cluster.address(0), "acme");
+    wait_asleep(&mut cluster, &acme);
+    wait_settled(&mut cluster);
+    for node in [0, 1] {
+        restart_with(&mut cluster, node, flag, Some("1h"));
+    }
+    cluster.stop(2);
+    let name = ["DbId", "group_id"].map(|key| acme[key].as_str().unwrap());
+    let marks = cluster.data_dir(0).join("databases/unsettled");
+    let mark = marks.join(name.join("."));
+    symlink("/missing/directory", &mark).unwrap();
+    insert(&mut cluster, "acme", 2);
+    fs::remove_file(&mark).unwrap();
+    cluster.wait("the mark", |_| {
+        fs::metadata(&mark).map_err(|error| error.to_string())
+    });
+    cluster.stop(0);
+    cluster.kill(1);
+    [0, 2].into_iter().for_each(|node| cluster.start_node(node));
+    expect_rows(&mut cluster, "acme", &[1, 2]);
+}
+
+#[test]
 fn archive_that_is_ahead_of_a_sleeper_is_reported() {
     let archive = Archive::new();
     let mut cluster = archive.start(1, &[SLEEPY]);
