@@ -139,7 +139,7 @@ impl Assessor {
         add_evidence(&mut checks, &nodes, &evidence, recent);
         compare_settings(&mut checks, &nodes, &evidence);
         compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
-        if stale.is_none() && evidence.len() == nodes.0.len() {
+        if stale.is_none() {
             let clean = clean_databases(&checks, &records, &evidence);
             self.add_missing_archives(&mut checks, clean).await;
         }
@@ -191,8 +191,8 @@ impl Assessor {
     async fn add_missing_archives(&self, checks: &mut ClusterHealth, clean: Vec<DatabaseId>) {
         for uuid in self.reviewer.find_missing(clean).await {
             let problem = Problem::critical(
-                "The archive has lost all objects of a database.",
-                "Wait while the cluster uploads it again, and find out what has deleted them.",
+                "The database is not in the archive, or its folder `databases` cannot be listed.",
+                "Check the store. The cluster uploads a missing database again by itself.",
             );
             let name = self.catalog.label(uuid);
             checks.add(

@@ -53,7 +53,7 @@ pub(super) fn add_evidence(
     }
 }
 
-/// The databases that sleep and are clean on all nodes, and that the archive must therefore have.
+/// The databases that sleep and are clean on all nodes that replied, which the archive must have.
 /// Returns none while the archive is in doubt anyway, or may be that of another cluster.
 pub(super) fn clean_databases(
     checks: &ClusterHealth,

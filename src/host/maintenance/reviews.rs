@@ -122,10 +122,11 @@ impl Reviewer {
             (listing.at, listing.is_wanted) = (Some(Instant::now()), false);
         }
         // A listing that takes longer still stores its requests, which the leader then reports.
-        let listed = timeout(PROBE_TIMEOUT, operations.find_missing(expected)).await;
-        let missing = listed.ok().and_then(Result::ok).unwrap_or_default();
-        self.listing.lock().missing.clone_from(&missing);
-        missing
+        if let Ok(listed) = timeout(PROBE_TIMEOUT, operations.find_missing(expected)).await {
+            // A restore that cannot list the databases would not find the catalog either.
+            self.listing.lock().missing = listed.unwrap_or_else(|_| vec![DatabaseId::CATALOG]);
+        }
+        self.listing.lock().missing.clone()
     }
 
     /// Works on the requests in the archive. Runs until the host closes.

@@ -3,6 +3,7 @@
 //! A sleeping replica on such a volume is intact and clean, and no leader would ever tell it apart.
 //! All clean replicas of a group have the same last commit, though, and so has the archive.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,7 +102,7 @@ impl RollbackCheck {
             if directory.is_dirty(key) || !end.is_ok_and(|end| end < index) {
                 return;
             }
-            tracing::warn!(group = %key.id, "a sleeping replica has gone back in time");
+            tracing::warn!(group = %key.id, "giving up a replica that lacks acknowledged commits");
             // If this fails, the next start finds the difference again.
             drop(std::fs::remove_file(dir.join(replica::files::IDENTITY)));
             table.handle(key, Event::Scanned(Condition::Broken));
@@ -117,14 +118,18 @@ impl RollbackCheck {
         reviewer: Arc<Reviewer>,
     ) {
         while self.catalog.refresh().await.is_err() {
-            sleep(PAUSE_MIN * 10).await;
+            sleep(RETRY_PAUSE).await;
         }
         let own = self.nodes.own();
         let records = self
             .catalog
             .select(|record| record.nodes.first() == Some(own));
-        for key in records.iter().filter_map(|record| record.key()) {
+        let mut left = VecDeque::from_iter(records.iter().filter_map(|record| record.key()));
+        while let Some(key) = left.pop_front() {
             let Some((_, commit)) = self.clean_commits(vec![key]).await.pop() else {
+                // A database that is awake and only read would not look at its archive either.
+                left.extend(self.catalog.held_by(key, own).map(|_| key));
+                sleep(RETRY_PAUSE).await;
                 continue;
             };
             let started = Instant::now();
@@ -166,4 +171,5 @@ impl RollbackCheck {
 
 const PAGE_REPLICAS: usize = 500;
 const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MIN: Duration = Duration::from_millis(20);

@@ -545,6 +545,12 @@ fn deleted_archive_of_a_sleeper_is_uploaded_again() {
     for (folder, has_gap) in [(&*own, false), ("archive/databases", true)] {
         wait_asleep(&mut cluster, &acme);
         fixture::wait_healthy(&mut cluster);
+        if has_gap {
+            archive.toggle_outage_of_databases();
+            remedy(&mut cluster, "or its folder");
+            archive.toggle_outage_of_databases();
+            fixture::wait_healthy(&mut cluster);
+        }
         fs::remove_dir_all(archive.path(folder)).unwrap();
         wait_unrecoverable(&mut cluster);
         archive.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
@@ -577,10 +583,18 @@ fn restore_without_the_named_databases_is_not_healthy() {
     assert_eq!(remedy(&mut cluster, "the archive has none"), "databases");
     fs::rename(archive.path("away"), archive.path("archive/databases")).unwrap();
     expect_rows(&mut cluster, "acme", &[1]);
+
+    wipe_all(&mut cluster);
+    fs::remove_dir_all(archive.path("archive/databases")).unwrap();
+    start(&mut cluster);
+    let printed = remedy(&mut cluster, "give them up with");
+    let arguments = printed.split_whitespace().skip(1).chain(["-yes"]);
+    command(&cluster, &Vec::from_iter(arguments));
+    fixture::wait_healthy(&mut cluster);
 }
 
-/// Writes a second row, and then puts back the volumes that these nodes had before.
-fn go_back_in_time(cluster: &mut ProcessCluster, nodes: &[usize]) {
+/// Writes a second row, and then puts back the replicas that these nodes had before.
+fn go_back_in_time(cluster: &mut ProcessCluster, nodes: &[usize], is_dirty: bool) {
     create(cluster.address(0), "acme");
     let acme = record(cluster.address(0), "acme");
     let snapshot = |cluster: &ProcessCluster, node| cluster.data_dir(node).with_extension("old");
@@ -601,6 +615,11 @@ fn go_back_in_time(cluster: &mut ProcessCluster, nodes: &[usize]) {
                         .join(acme["group_id"].as_str().unwrap())
                 });
                 renameat_with(CWD, &own, CWD, &old, RenameFlags::EXCHANGE).unwrap();
+                let name = ["DbId", "group_id"].map(|key| acme[key].as_str().unwrap());
+                if is_dirty {
+                    let marks = own.with_file_name("unsettled");
+                    fs::write(marks.join(name.join(".")), "").unwrap();
+                }
             }
         }
         start(cluster);
@@ -610,7 +629,7 @@ fn go_back_in_time(cluster: &mut ProcessCluster, nodes: &[usize]) {
 #[test]
 fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY]);
-    go_back_in_time(&mut cluster, &[1, 2]);
+    go_back_in_time(&mut cluster, &[1, 2], false);
     let printed = remedy(&mut cluster, "No majority");
     assert_eq!(printed, "wallaby database recover -all");
     command(&cluster, &["database", "recover", "-all", "-yes"]);
@@ -647,11 +666,13 @@ fn lagging_sleeper_counts_although_its_peer_could_not_mark_itself() {
 
 #[test]
 fn archive_that_is_ahead_of_a_sleeper_is_reported() {
-    let archive = Archive::new();
-    let mut cluster = archive.start(1, &[SLEEPY]);
-    go_back_in_time(&mut cluster, &[0]);
-    cluster.wait_problem(0, "archive_timeline", &["acme"]);
-    assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1, 2]);
+    for is_dirty in [false, true] {
+        let archive = Archive::new();
+        let mut cluster = archive.start(1, &[SLEEPY]);
+        go_back_in_time(&mut cluster, &[0], is_dirty);
+        cluster.wait_problem(0, "archive_timeline", &["acme"]);
+        assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1, 2]);
+    }
 }
 
 #[test]
