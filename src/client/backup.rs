@@ -15,11 +15,10 @@ use ureq::http::Response;
 use crate::address::percent_encode;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
-use crate::database::DATABASES;
 use crate::error::{ClientError, UsageError};
 use crate::output::report;
 use crate::switch::switch;
-use crate::{import, transfer};
+use crate::transfer;
 
 /// The flags of `wallaby backup`.
 #[derive(clap::Args)]
@@ -63,6 +62,7 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
         (is_sql, "fmt=sql&"),
         (flags.vacuum, "vacuum&"),
         (flags.compress, "compress&"),
+        (flags.cluster.database_name()?.is_none(), "implicit&"),
     ];
     path.extend(
         options
@@ -74,25 +74,12 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
         path = format!("{path}tables={}", percent_encode(tables));
     }
     let cluster = Cluster::new(&flags.cluster)?;
-    if flags.cluster.database_name()?.is_none() && is_empty_default(&cluster) {
-        return Err(UsageError::EmptyDefault.into());
-    }
     if file == Path::new("-") {
         return transfer::print(&cluster, &path, io::stdout());
     }
     let (summary, json) = save(&cluster, &path, file, flags.replace)?;
     report(summary, &json);
     Ok(())
-}
-
-/// Whether the requests reach an empty default database beside named ones. A user with only the
-/// permission `backup` cannot tell.
-fn is_empty_default(cluster: &Cluster) -> bool {
-    matches!(import::existing(cluster, None), Ok(None))
-        && matches!(cluster.database_and_members(), Ok((None, _)))
-        && cluster
-            .json(DATABASES)
-            .is_ok_and(|list| list["databases"][0].is_object())
 }
 
 /// Downloads the backup at the URL path `path` to `file`, and returns a summary as text and JSON.

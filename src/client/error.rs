@@ -247,12 +247,6 @@ pub enum UsageError {
     /// The URL is that of one database in an archive, and nothing says where to load it.
     #[error("this URL has a named database; choose the one to overwrite with -database NAME")]
     MissingTarget,
-    /// A backup would be empty, most likely because `-database` was forgotten.
-    #[error(
-        "the default database has no tables, but the cluster has named databases; choose one with \
-         -database NAME, or pass -database default"
-    )]
-    EmptyDefault,
     /// An entry of `-host` is malformed.
     #[error("invalid -host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
     InvalidHost(String),

@@ -18,7 +18,7 @@ use wal::format::frame_offset;
 use wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
 use wal::{
     ByteOrder, Checksum, DatabaseHash, FrameHeader, IndexHeader, PageCount, PageHash, PageNumber,
-    Salts, WalHeader,
+    Salts, WalHeader, has_empty_schema,
 };
 
 /// A committed state of the database.
@@ -427,11 +427,6 @@ impl LocalCopy {
             self.failure = Some(error);
         }
     }
-}
-
-/// Whether the schema in the first page of a database is a leaf without cells.
-pub(crate) fn has_empty_schema(page: &[u8]) -> bool {
-    matches!(page.get(100..105), Some([0x0d, _, _, 0, 0]))
 }
 
 const REVOKED: &str = "a program has had the file open for reading during too many writes; if it \

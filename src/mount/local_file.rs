@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use crate::config::{BoxError, Loader};
-use crate::copy::has_empty_schema;
 use crate::error::MountError;
 use crate::files::FileKind;
+use wal::has_empty_schema;
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Content {

@@ -45,7 +45,7 @@ pub use format::{ByteOrder, Checksum, FrameHeader, Salts, WalError, WalHeader};
 pub use hash::{DatabaseHash, PageHash};
 pub use index::IndexHeader;
 pub use leb128::VarintError;
-pub use page::{PageCount, PageNumber, PageSize};
+pub use page::{PageCount, PageNumber, PageSize, has_empty_schema};
 pub use position::{ClusterId, CommitTime, Position};
 pub use settings::{
     CatalogLocation, ClusterVersion, MountLease, RestoredFrom, SessionSecret, Settings,

@@ -2,6 +2,12 @@
 
 use std::fmt;
 
+/// Whether the schema in the first page of a database is a leaf without cells.
+#[must_use]
+pub fn has_empty_schema(page: &[u8]) -> bool {
+    matches!(page.get(100..105), Some([0x0d, _, _, 0, 0]))
+}
+
 /// The number of a page, counted from 1 as SQLite does.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct PageNumber(u32);

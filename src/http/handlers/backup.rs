@@ -8,6 +8,7 @@
 //! | `fmt=sql` | an SQL dump; `tables=a,b` restricts it to these tables |
 //! | `compress` | any of the above, gzip-compressed, with the same content type |
 //! | `noleader` | this node's local data, without contacting the leader |
+//! | `implicit` | none, if this is an empty default database beside named ones |
 //!
 //! The headers `X-Wallaby-Raft-Index` and `X-Wallaby-Changes-Position` identify the backup's last
 //! commit. A change feed that starts at that position continues the backup exactly.
@@ -53,6 +54,8 @@ const CHUNKS_MAX: usize = 4;
 
 const CHANGES_POSITION: HeaderName = HeaderName::from_static("x-wallaby-changes-position");
 const WARNING: HeaderName = HeaderName::from_static("x-wallaby-warning");
+const EMPTY_DEFAULT: &str = "the default database has no tables, but the cluster has named \
+    databases; choose one with -database NAME, or pass -database default";
 const OVERSIZED_DUMP: &str = "a cluster like this one may be unable to load this dump, whose one \
     transaction is too large for -max-transaction-bytes or the disks; back up as a SQLite file, \
     or make one from the dump with sqlite3";
@@ -116,6 +119,13 @@ async fn send(
         Ok(backup) => backup,
         Err(error) => return respond::plain_error(&error),
     };
+    // The node decides this, because a user with only the permission `backup` cannot find it out.
+    if parameters.flag("implicit") && backup.is_empty && server.record.is_none() {
+        let named = server.host.databases().list().await;
+        if !named.is_ok_and(|named| named.iter().all(|record| record.deleted_at.is_some())) {
+            return respond::text(StatusCode::BAD_REQUEST, EMPTY_DEFAULT);
+        }
+    }
     let (length, backup) = if version >= Version::HTTP_11 {
         (backup.bytes(), backup)
     } else {

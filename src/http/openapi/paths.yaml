@@ -310,6 +310,8 @@ paths:
         - $ref: '#/components/parameters/compress'
         - $ref: '#/components/parameters/noleader'
         - $ref: '#/components/parameters/redirect'
+        - {name: implicit, in: query, schema: {type: string},
+          description: "Set by `wallaby backup`: reject an empty default database beside others."}
         - $ref: '#/components/parameters/timeout'
       responses:
         '200': {$ref: '#/components/responses/Backup'}

@@ -69,6 +69,8 @@ impl BackupRequest {
 
 /// A backup that is ready to be sent. It holds disk space or a snapshot until it is dropped.
 pub struct Backup {
+    /// Whether the database has no tables.
+    pub is_empty: bool,
     source: Source,
     format: BackupFormat,
     is_compressed: bool,
@@ -224,6 +226,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         "preparing a backup",
         move || {
             Ok(Backup {
+                is_empty: wal::has_empty_schema(&pinned.pages(1, 1).map_err(failed)?),
                 source: Source::new(pinned, &format, &options)?,
                 format,
                 is_compressed,

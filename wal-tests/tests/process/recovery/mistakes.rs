@@ -686,7 +686,13 @@ fn commands_without_a_database_spare_the_default_one() {
         archive.url,
         acme["DbId"].as_str().unwrap()
     );
-    let backup = ["backup", file.to_str().unwrap()];
+    let users = archive.path("users");
+    let cron = r#"[{"username": "*", "perms": ["ready", "status"]},
+        {"username": "cron", "password": "secret", "perms": ["backup"]}]"#;
+    fs::write(&users, cron).unwrap();
+    restart_with(&mut cluster, 0, "-auth", users.to_str());
+    cluster.wait_ready(0);
+    let backup = ["backup", "-user=cron:secret", file.to_str().unwrap()];
     for arguments in [&backup[..], &["restore", &url, "-yes"]] {
         let output = run(&[arguments, &["-host", cluster.address(0)]].concat());
         assert_contains(&printed(&output).unwrap_err(), "-database NAME");
