@@ -45,7 +45,7 @@ pub(crate) struct MountFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     allow_other: bool,
-    /// Start the command although the database is empty, for a new installation.
+    /// Start the command although the database is empty, or new to the application.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     create: bool,

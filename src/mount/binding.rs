@@ -35,14 +35,16 @@ impl Binding {
                 Layout::Directory(path) => path.join(format!("{name}.db")),
                 Layout::InPlace(files) => files[index].path().to_owned(),
             });
+            let has_placeholder = !is_in_directory && file.examine()? == Content::Placeholder;
             let record = match Record::read(&file.sibling(RECORD)) {
+                Ok(None) if has_placeholder => Record::read(file.path()),
                 Ok(None) if is_in_directory => Record::read(&file.sibling(SHM)),
                 record => record,
             };
             Ok(Self {
                 name: name.clone(),
                 is_in_directory,
-                has_placeholder: !is_in_directory && file.examine()? == Content::Placeholder,
+                has_placeholder,
                 record: record.map_err(file.failed("read the record beside"))?,
                 file,
             })
@@ -71,21 +73,27 @@ impl Binding {
         }
     }
 
-    /// Fails if the database is empty although it should not be. The local file may be about to
-    /// fill it, if that `has_data`.
+    /// Fails if the database is empty although it should not be, or if nothing says that its tables
+    /// are those of the command. The local file may be about to fill it, if that `has_data`.
     pub(crate) fn check_tables(
         &self,
         database: &MountedDatabase,
+        found: &Description,
         has_data: bool,
         config: &MountConfig,
     ) -> Result<(), MountError> {
         let path = self.file.path().to_owned();
         // A placeholder without a record stands for data in some database.
         let needs_data = config.command.is_some() || self.has_placeholder && self.record.is_none();
+        let expects_data = needs_data && !has_data && !config.may_create;
+        let has_tables = database.files.vitals.has_tables();
         let error = match &self.record {
-            _ if database.files.vitals.has_tables() => return Ok(()),
+            None if has_tables && expects_data && found.is_unclaimed && !self.has_placeholder => {
+                MountError::Unclaimed(path)
+            }
+            _ if has_tables => return Ok(()),
             Some(record) if record.had_tables => MountError::Emptied(path, rebind_command(config)),
-            _ if needs_data && !has_data && !config.may_create => MountError::Empty(path),
+            _ if expects_data => MountError::Empty(path),
             _ => return Ok(()),
         };
         Err(error.of_database(&self.name))
@@ -104,7 +112,7 @@ impl Binding {
             && record.ids.is_superset(&ids)
         {
             if record.had_tables && self.locations(found)[0].exists() {
-                return Ok(());
+                return self.mirror(found, &Record::encode(&self.name, &record.ids, true));
             }
             ids.clone_from(&record.ids);
         }
@@ -152,7 +160,19 @@ impl Binding {
             File::open(self.file.directory())?.sync_all()?;
             Ok(record)
         };
-        write().map_err(self.file.failed("record the database's identity beside"))
+        let record = write().map_err(self.file.failed("record the database's identity beside"))?;
+        self.mirror(found, &text).map(|()| record)
+    }
+
+    /// Repeats the record in the placeholder, unless a mount of 0.4 may have to recognize that.
+    fn mirror(&self, found: &Description, record: &str) -> Result<(), MountError> {
+        if self.is_in_directory || self.file.examine()? != Content::Placeholder {
+            return Ok(());
+        }
+        let written = self
+            .file
+            .annotate(if found.is_finalized { record } else { "" });
+        written.map_err(self.file.failed("record the database's identity in"))
     }
 }
 

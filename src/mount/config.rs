@@ -26,7 +26,7 @@ pub struct MountConfig {
     pub cluster: ClusterConfig,
     /// Whether other users have the access that the mount point's owner, group and mode grant.
     pub allows_others: bool,
-    /// Whether the application may start on an empty database, unless its path has had data.
+    /// Whether the application may start on an empty or unclaimed database. A record prevails.
     pub may_create: bool,
     /// With a command, the mount competes for the lease, and writes only while it holds it.
     pub command: Option<CommandConfig>,

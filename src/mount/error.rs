@@ -95,6 +95,12 @@ pub enum MountError {
          and begin on the host that has the data. For a new installation, pass -create once"
     )]
     Empty(PathBuf),
+    /// Neither this path nor the cluster connects the command with the tables of the database.
+    #[error(
+        "{0} is a new path, and no mount has run a command on this database, so its tables may be \
+         another application's. Check -database and -host. If both are right, pass -create once"
+    )]
+    Unclaimed(PathBuf),
     /// The command seems to be another application. Has the command that rebinds the path.
     #[error(
         "the application on this database uses another file name, so this mount cannot be its \

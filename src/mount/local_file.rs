@@ -1,7 +1,7 @@
 //! The application's own database file: adopts its data, and puts a *placeholder* in its place.
 //!
-//! The placeholder stays for good. It is a line of text, because SQLite would take an empty file
-//! for a new database wherever the mount is missing. All functions block.
+//! The placeholder stays for good. It is text, because SQLite would take an empty file for a new
+//! database wherever the mount is missing. All functions block.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -62,7 +62,7 @@ impl LocalFile {
             }
             _ => {}
         }
-        let is_placeholder = start == PLACEHOLDER.as_bytes();
+        let is_placeholder = start.starts_with(PLACEHOLDER.as_bytes());
         if !is_placeholder && platform::is_open(&self.0) {
             return Err(MountError::InUse(self.0.clone()));
         }
@@ -156,6 +156,19 @@ impl LocalFile {
                 .filter(|file| file.len() > 0)?;
             Some((metadata.len(), metadata.modified().ok()?))
         })
+    }
+
+    /// Replaces what follows the first line of the placeholder. A rename would fail if the file is
+    /// bind-mounted.
+    pub(crate) fn annotate(&self, note: &str) -> io::Result<()> {
+        let text = [PLACEHOLDER, note].concat().into_bytes();
+        if fs::read(&self.0)? == text {
+            return Ok(());
+        }
+        let mut file = File::options().write(true).open(&self.0)?;
+        file.write_all(&text)?;
+        file.set_len(text.len() as u64)?;
+        file.sync_all()
     }
 
     /// Writes a file that is about to be renamed.

@@ -151,7 +151,7 @@ impl MountSetup {
         for (index, (binding, database)) in each() {
             let content = files.get(index).map(LocalFile::examine).transpose()?;
             let adopted = files.get(index).filter(|_| content == Some(Content::Data));
-            binding.check_tables(database, adopted.is_some(), &self.config)?;
+            binding.check_tables(database, &found[index], adopted.is_some(), &self.config)?;
             let Some(file) = adopted else { continue };
             if self.is_loaded(file, database) {
                 continue;
@@ -174,7 +174,7 @@ impl MountSetup {
                 |file: &LocalFile| file.replace(&*self.config.loader, || self.load(file, database));
             let has_loaded = files.get(index).map_or(Ok(false), replace)?;
             // A WAL may have turned out to have no tables.
-            binding.check_tables(database, has_loaded, &self.config)?;
+            binding.check_tables(database, &found[index], has_loaded, &self.config)?;
             binding.save(database, &found[index], has_loaded)?;
             while has_loaded && !database.files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);

@@ -2,9 +2,10 @@
 //!
 //! The *record* `FILE.wallaby` has the lines `database NAME`, `id HEX` for each ID by which the
 //! database was last known, and `tables` once it has had any. One ID in common identifies the
-//! database. The record is not in the placeholder, which applications move away, and which a mount
-//! of 0.4 must still recognize. Such a mount also rejects unknown files in its directory, so there
-//! the record is in the covered `-shm` file until the upgrade is finalized. All functions block.
+//! database. The placeholder has only a copy, because applications move it away. A mount of 0.4
+//! rejects that copy, and unknown files in its directory. Until the upgrade is finalized, there is
+//! therefore no copy, and a directory has the record in the covered `-shm` file. All functions
+//! block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -28,7 +29,7 @@ impl Record {
         let values =
             |key: &'static str| text.lines().filter_map(move |line| line.strip_prefix(key));
         let ids = values("id ").filter_map(|id| u128::from_str_radix(id, 16).ok());
-        let is_record = text.starts_with(HEADER) || has_suffix(path, RECORD);
+        let is_record = text.contains(HEADER) || has_suffix(path, RECORD);
         Ok(is_record.then(|| Self {
             database: values("database ").collect(),
             ids: ids.collect(),

@@ -204,6 +204,8 @@ pub struct Description {
     pub file: Option<u64>,
     /// Whether the cluster version is at least 0.5.
     pub is_finalized: bool,
+    /// Whether no mount has ever run a command on the database.
+    pub is_unclaimed: bool,
 }
 
 /// Describes the cluster to a mount that has connected.

@@ -45,10 +45,11 @@ impl Mount {
     }
 
     /// Prepares a mount of the nodes at `hosts` in place, without starting it. `command` follows
-    /// `--`, unless it is empty.
+    /// `--`, unless it is empty. It gets `-create`, because tests create their tables over HTTP.
     #[must_use]
     pub fn prepare(hosts: &[String], flags: &[&str], command: &[&str]) -> Self {
-        Self::prepare_with(process::binary(), hosts, flags, command).in_place()
+        let flags = [flags, command.first().map(|_| "-create").as_slice()].concat();
+        Self::prepare_with(process::binary(), hosts, &flags, command).in_place()
     }
 
     /// Like [`Self::prepare`], for a directory.

@@ -88,6 +88,8 @@ impl Mounts {
             ids: ids.map(|id| id.0).chain(uuid).collect(),
             file: self.application_file(),
             is_finalized: self.is_finalized(),
+            // A mount of 0.4 leaves only an epoch, and a restore keeps only the file name.
+            is_unclaimed: settings.mount_file.is_none() && settings.mount_lease.epoch == 0,
         }
     }
 

@@ -42,7 +42,7 @@ fn every_node_reports_mounts_and_their_problems() {
     ];
     let mut cluster = ProcessCluster::start(2, &Formation::Join, &flags);
     let hosts = cluster.addresses();
-    let mut holder = Mount::prepare(&hosts, &["-name", "web\"1", "-create"], &["sleep", "600"]);
+    let mut holder = Mount::prepare(&hosts, &["-name", "web\"1"], &["sleep", "600"]);
     holder.spawn();
     wait_shown(
         &mut cluster,

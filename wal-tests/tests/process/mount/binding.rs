@@ -104,13 +104,44 @@ fn empty_database_needs_create_and_an_emptied_one_needs_more() {
     refuse_and_rebind(mount, "is now empty");
     assert_runs(with(mount, "-create -database a MNT/a.db -- true"));
 
-    // Without its record, the placeholder is that of release 0.4.
     mount.run_script("rm mnt/a.db.wallaby").unwrap();
+    assert_refused(with(mount, "MNT/a.db"), OTHER);
+    // Without the copy of the record too, the placeholder is that of release 0.4.
+    mount.run_script("sed -i 1q mnt/a.db").unwrap();
     assert_refused(with(mount, "-database a MNT/a.db"), EMPTY);
     execute(address, "a", SCHEMA);
     increment(mount, &["a"]);
     assert_refused(with(mount, "MNT/a.db"), OTHER);
     assert_eq!(query(address, "a", COUNTER), json!([[1]]));
+    mount
+        .run_script("rm mnt/a.db.wallaby; sed -i 1q mnt/a.db")
+        .unwrap();
+    assert_runs(with(mount, "MNT/a.db -- true"));
+}
+
+#[test]
+fn new_path_starts_its_command_only_on_the_database_of_that_application() {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let hosts = fixture.cluster.addresses();
+    create(&hosts[0], "a");
+    let [first, standby] = &mut [(); 2].map(|()| Mount::prepare(&hosts, &[], &[]));
+    let command = "MNT/a.db -- sqlite3 MNT/a.db UPDATE\tcounter\tSET\tn=n+1";
+    first
+        .run_script(&format!("mkdir mnt; sqlite3 mnt/a.db '{SCHEMA}'"))
+        .unwrap();
+    assert_runs(with(first, &format!("-database a {command}")));
+    for wrong in [
+        command,
+        &format!("-database default {command}"),
+        "MNT -- true",
+    ] {
+        assert_refused(with(standby, wrong), "another application's");
+    }
+    assert_runs(with(standby, &format!("-database a {command}")));
+    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[2]]));
+    assert_eq!(fixture.counter(), 0);
 }
 
 #[test]

@@ -65,7 +65,7 @@ fn command_that_rejects_an_empty_database_fails_the_status() {
     };
     wal_tests::databases::create(fixture.cluster.address(0), "new");
     let script = r#"sqlite3 "$0" .tables; mv "$0" "$0.corrupt"; exec sleep 600"#;
-    let flags = ["-database", "new", "-create"];
+    let flags = ["-database", "new"];
     let mut mount = Mount::prepare(&fixture.cluster.addresses(), &flags, &["sh", "-c", script]);
     mount
         .command_line
@@ -111,7 +111,7 @@ fn compose_volumes_follow_the_mount_through_a_crash() {
     assert_eq!(worker.run("SELECT 'started'"), "started");
 
     let entrypoint = services["app"]["entrypoint"].as_str().unwrap();
-    let entrypoint = entrypoint.replace(" /", " ").replace(":8001", ":0") + " sleep 600";
+    let entrypoint = entrypoint.replace(" /", " ").replace(":8001", ":0 -create") + " sleep 600";
     let hosts = format!("WALLABY_HOST={}", fixture.cluster.address(0));
     let program = ["env".to_owned(), hosts, mount.command_line[0].clone()];
     mount.command_line = container(&mount, &services["app"]);
