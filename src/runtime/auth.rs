@@ -208,6 +208,9 @@ pub enum PasswordCheck {
     },
 }
 
+/// Starts the fingerprint of a node that knows only which value it does not have.
+pub const REJECTED: &str = "rejects ";
+
 /// Authenticates users and checks their permissions. A node without a credential store allows every
 /// request.
 pub trait CredentialStore: fmt::Debug + Send + Sync {
@@ -234,6 +237,10 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
     fn verify(&self, caller: &Credentials) -> bool {
         self.check(caller) == PasswordCheck::Correct
     }
+
+    /// Like [`Self::verify`], for a password that another node has accepted. If it is wrong here,
+    /// [`Self::fingerprints`] has its value after the prefix [`REJECTED`].
+    fn cross_check(&self, _caller: &Credentials) {}
 
     /// Named values that are equal on two nodes with the same users, and reveal no secret. A value
     /// that is not known yet is left out.

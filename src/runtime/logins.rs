@@ -79,6 +79,8 @@ struct State {
     lanes: HashMap<Key, Lane>,
     /// The attempts that have succeeded.
     trusted: HashSet<Key>,
+    /// The credentials that have succeeded since [`Logins::take_recent`].
+    recent: HashSet<Credentials>,
     /// The attempts that wait for their lane, oldest first.
     waiting: VecDeque<(Key, oneshot::Sender<Turn>)>,
 }
@@ -158,6 +160,27 @@ impl Logins {
         checked
     }
 
+    /// The credentials that have succeeded since the last call.
+    pub fn take_recent(&self) -> Vec<Credentials> {
+        self.state.lock().recent.drain().collect()
+    }
+
+    /// Tries credentials that another node has accepted. A failure slows no client down.
+    pub async fn cross_check(&self, callers: Vec<Credentials>) {
+        for caller in callers {
+            if let PasswordCheck::NeedsHash { bytes } = self.store.check(&caller)
+                && let Ok(permits) = self.reserve_hash(&caller, bytes).await
+            {
+                let store = Arc::clone(&self.store);
+                blocking(move || {
+                    store.cross_check(&caller);
+                    drop(permits);
+                })
+                .await;
+            }
+        }
+    }
+
     /// Waits until a failed login may be reported. A guesser who waits for responses then sends
     /// fewer attempts than the lane checks, which leaves the lane free for the real user.
     pub async fn delay_rejection(&self, username: &str, address: Option<IpAddr>) {
@@ -192,6 +215,9 @@ impl Logins {
     ) -> Option<Result<(), LoginError>> {
         let is_correct = self.store.check(caller) == PasswordCheck::Correct;
         let mut state = self.state.lock();
+        if is_correct {
+            state.note_recent(caller);
+        }
         if is_correct && state.trusted.contains(&attempt.id) {
             return Some(Ok(()));
         }
@@ -292,6 +318,7 @@ impl Turn {
     ) -> Result<(), LoginError> {
         let mut state = self.logins.state.lock();
         if is_correct {
+            state.note_recent(caller);
             state.trust(attempt.id);
             return Ok(());
         }
@@ -318,6 +345,12 @@ impl Drop for Turn {
 }
 
 impl State {
+    fn note_recent(&mut self, caller: &Credentials) {
+        if self.recent.len() < RECENT_MAX && !self.recent.contains(caller) {
+            self.recent.insert(caller.clone());
+        }
+    }
+
     /// Returns a lane, which is created if necessary. Lanes with few failures are evicted first.
     fn lane(&mut self, key: Key) -> &mut Lane {
         if self.lanes.len() >= LANES_MAX && !self.lanes.contains_key(&key) {
@@ -405,6 +438,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const WAITERS_MAX: usize = 1024;
 const HASH_WAITERS_MAX: usize = 128;
 const HASHES_MAX: u32 = 2;
+const RECENT_MAX: usize = 500;
 const MEMORY_KIB_MAX: u32 = 1 << 20;
 const LANES_MAX: usize = 16 << 10;
 const TRUSTED_MAX: usize = 16 << 10;

@@ -8,6 +8,7 @@ use crate::maintenance::reviews::differing_views;
 use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseId, DatabaseRecord};
+use runtime::auth::REJECTED;
 use runtime::checks::{Check, Problem, Severity, Topic};
 use runtime::health_report::{ClusterHealth, ScrubAges};
 use runtime::promises::Promise;
@@ -95,11 +96,16 @@ pub(super) fn compare_settings(
         // A value that most voters have is taken as the intended one.
         let differing = own.settings.iter().filter(|(setting, value)| {
             let values = voters.iter().filter_map(|voter| voter.get(*setting));
+            // A rejected password matters only while a voter accepts it.
+            let counts = |value: &&String| {
+                let rejected = value.strip_prefix(REJECTED);
+                rejected.is_none_or(|rejected| values.clone().any(|other| other == rejected))
+            };
             let (same, all) = (
                 values.clone().filter(|other| other == value).count(),
-                values.count(),
+                values.clone().filter(counts).count(),
             );
-            (votes || setting.starts_with("-auth")) && all > 0 && 2 * same <= all
+            (votes || setting.starts_with("-auth")) && counts(value) && all > 0 && 2 * same <= all
         });
         let differing = Vec::from_iter(
             differing

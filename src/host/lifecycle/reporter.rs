@@ -18,12 +18,13 @@ use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
 use crate::operations::Operations;
 use crate::peers::evidence::{History, RECENT};
-use crate::peers::messages::{Evidence, GetEvidence, Report};
+use crate::peers::messages::{CrossCheck, Evidence, GetEvidence, Report};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey};
 use replica::Database;
 use runtime::auth::CredentialStore;
 use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
+use runtime::logins::Logins;
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -102,6 +103,20 @@ impl Reporter {
         loop {
             self.default_history.lock().sample(&self.default);
             Timer::Health.wait().await;
+        }
+    }
+
+    /// Shows the other voters the passwords in use, which each would get anyway as the leader. A
+    /// read replica may have other users on purpose. Runs until the host closes.
+    pub(crate) async fn share_logins(self: Arc<Self>, logins: Arc<Logins>) {
+        loop {
+            Timer::Health.wait().await;
+            let (callers, nodes) = (logins.take_recent(), self.nodes.update());
+            let voters = nodes.0.iter().filter(|(_, node)| node.member.voter);
+            let voters = Vec::from_iter(voters.map(|(name, _)| name.clone()));
+            if !callers.is_empty() && voters.contains(self.nodes.own()) {
+                self.nodes.tell(&voters, &CrossCheck(callers)).await;
+            }
         }
     }
 

@@ -17,6 +17,7 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
+use runtime::auth::Credentials;
 use runtime::checks::{Effect, Problem, Topic};
 use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
@@ -94,6 +95,7 @@ calls! {
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
     Evidence, Data, GetEvidence => Evidence;
+    CrossCheck, Data, CrossCheck => ();
 }
 
 /// Asks a node for its [`Report`].
@@ -105,6 +107,10 @@ pub(crate) struct GetEvidence {
     /// The Raft IDs of the voters that the sender reaches, and that the node should reach too.
     pub(crate) running: Vec<u64>,
 }
+
+/// Has a voter try passwords that the sender has accepted, so that its [`Evidence`] covers them.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct CrossCheck(pub(crate) Vec<Credentials>);
 
 /// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
 pub(crate) struct Refresh;

@@ -41,8 +41,8 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
 use runtime::auth::{
-    CredentialStore, Credentials, PasswordCheck, Permission, SessionLevel, SessionOptions,
-    UserDatabases,
+    CredentialStore, Credentials, PasswordCheck, Permission, REJECTED, SessionLevel,
+    SessionOptions, UserDatabases,
 };
 use runtime::unknown_field::UnknownField;
 use transport::FileWatcher;
@@ -202,11 +202,16 @@ struct Limits {
 
 enum Secret {
     Plain(Known),
-    Hashed {
-        hash: Hash,
-        /// Set by the first successful verification.
-        verified: Arc<OnceLock<Known>>,
-    },
+    Hashed { hash: Hash, verified: Arc<Verified> },
+}
+
+/// What is known about the password behind a hash.
+#[derive(Default)]
+struct Verified {
+    /// Set by the first successful verification.
+    right: OnceLock<Known>,
+    /// The fingerprint of the last wrong password that another node had accepted.
+    wrong: Mutex<Option<[u8; 2]>>,
 }
 
 /// What is kept of a password that is known to be right.
@@ -352,25 +357,39 @@ impl CredentialStore for Users {
         let table = self.table();
         if let Some(user) = table.users.get(&caller.username)
             && let Secret::Hashed { hash, verified } = &user.secret
-            && verified.get().is_none()
+            && verified.right.get().is_none()
             && hash.verifies(&caller.password)
         {
             // Fails harmlessly if a concurrent request has cached the same password.
-            let _ = verified.set(Known::new(&self.key, &caller.password));
+            let _ = verified.right.set(Known::new(&self.key, &caller.password));
         }
         self.check(caller) == PasswordCheck::Correct
     }
 
-    /// Salted hashes cannot be compared, so a hashed password counts from its first login.
+    fn cross_check(&self, caller: &Credentials) {
+        let fingerprint = Some(Known::new(&self.key, &caller.password).fingerprint);
+        if let Some(user) = self.table().users.get(&caller.username)
+            && let Secret::Hashed { verified, .. } = &user.secret
+            && *verified.wrong.lock() != fingerprint
+            && !self.verify(caller)
+        {
+            *verified.wrong.lock() = fingerprint;
+        }
+    }
+
+    /// Salted hashes cannot be compared, so a hashed password counts from a login on any voter.
     fn fingerprints(&self) -> Vec<(String, String)> {
         let table = self.table();
         let passwords = table.users.iter().filter_map(|(name, user)| {
-            let known = match &user.secret {
-                Secret::Plain(known) => known,
-                Secret::Hashed { verified, .. } => verified.get()?,
+            let (prefix, fingerprint) = match &user.secret {
+                Secret::Plain(known) => ("", known.fingerprint),
+                Secret::Hashed { verified, .. } => match verified.right.get() {
+                    Some(known) => ("", known.fingerprint),
+                    None => (REJECTED, (*verified.wrong.lock())?),
+                },
             };
             let setting = format!("-auth (the password of {name})");
-            Some((setting, format!("{:?}", known.fingerprint)))
+            Some((setting, format!("{prefix}{fingerprint:?}")))
         });
         let digest = table.digest.get_or_init(|| table.digest_grants());
         let grants = (
@@ -428,7 +447,7 @@ impl User {
     fn check(&self, key: &hmac::Key, password: &str) -> PasswordCheck {
         let known = match &self.secret {
             Secret::Plain(known) => known,
-            Secret::Hashed { hash, verified } => match verified.get() {
+            Secret::Hashed { hash, verified } => match verified.right.get() {
                 Some(known) => known,
                 None => return PasswordCheck::NeedsHash { bytes: hash.bytes },
             },

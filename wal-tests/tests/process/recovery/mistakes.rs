@@ -476,8 +476,25 @@ fn nodes_must_agree_on_users_and_settings() {
         assert_contains(&fixture::status(&cluster).unwrap_err(), "Redundant: no");
         command(&cluster, &["status", "-stop=node2", "-wait"]);
     }
-    write(2, "ann", "secret");
-    command(&cluster, &["status", "-wait"]);
+    // Each hash has its own salt, and only the first node gets a login.
+    let hash = |password| wallaby_http::auth::password::hash(password).unwrap();
+    let wait_status = |cluster: &mut ProcessCluster, text| {
+        cluster.wait(text, |it| {
+            let login = [("Authorization", "Basic Ym9iOnNlY3JldA==")];
+            drop(client().send("GET", it.address(0), "/readyz", &login, &json!(null)));
+            let output = fixture::status(it).unwrap_or_else(|output| output);
+            output.contains(text).then_some(()).ok_or(output)
+        });
+    };
+    for (node, password) in ["secret", "secret", "other"].into_iter().enumerate() {
+        write(node, "bob", &hash(password));
+    }
+    wait_status(
+        &mut cluster,
+        "node3 differs from the voters in -auth (the password of bob",
+    );
+    write(2, "bob", &hash("secret"));
+    wait_status(&mut cluster, "Redundant: yes");
     restart_with(&mut cluster, 2, "-libsql-timeout", Some("1s"));
     cluster.wait_problem(0, "flags", &["node3", "-libsql-timeout"]);
 
