@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use crate::catalog::store::CatalogStore;
 use crate::catalog::tables::{Tables, read_file};
 use crate::error::{DatabaseError, Result};
-use crate::lifecycle::directory::copy_all;
+use crate::lifecycle::directory::{bytes_of, copy_all};
 use crate::lifecycle::eviction::Policy;
 use crate::lifecycle::machine::Need;
 use crate::lifecycle::opener::Opener;
@@ -86,6 +86,7 @@ impl Seeds {
                 Ok(data)
             }
             Source::Survivor { group, .. } => {
+                self.check_space_for_salvage(group, dir).await?;
                 let data = self.salvage(GroupKey { id: group, ..key }, dir).await?;
                 if let Ok(operations) = self.operations() {
                     let recording = operations.record_recovery(key.uuid, key.id);
@@ -172,6 +173,17 @@ impl Seeds {
         Ok(data.map(|(file, settings)| (file, settings.map(inherited))))
     }
 
+    async fn check_space_for_salvage(&self, old: GroupId, dir: &Path) -> Result<()> {
+        let (original, dir) = (self.opener.config_of(old).data_dir, dir.to_owned());
+        let checked = blocking(move || platform::check_free_space(&dir, bytes_of(&original))).await;
+        checked.map_err(|error| {
+            DatabaseError::Invalid(format!(
+                "the replica on node {} is unchanged, but {error}, and repeat the recovery",
+                self.nodes.own()
+            ))
+        })
+    }
+
     /// Extracts the database from this node's replica of a group without a quorum. The extraction
     /// works on a copy, so that the replica remains valid if the recovery is abandoned.
     async fn salvage(&self, old: GroupKey, dir: &Path) -> Result<Data> {
@@ -235,6 +247,8 @@ impl Seeds {
                     id: GroupId(old.group.0),
                     ..plan.key
                 };
+                // Only an unreadable replica may be left out, and not one that lacks space.
+                self.check_space_for_salvage(key.id, dir).await?;
                 salvaged = self.salvage(key, &dir.join("survivor")).await.ok();
             }
             let has_kept_nodes =

@@ -276,10 +276,17 @@ impl Drop for Scratch {
     }
 }
 
+/// The size of what [`copy_all`] would copy, as far as that is readable.
+pub(crate) fn bytes_of(path: &Path) -> u64 {
+    match names(path) {
+        Ok(names) => names.iter().map(|name| bytes_of(&path.join(name))).sum(),
+        Err(_) => path.metadata().map_or(0, |file| file.len()),
+    }
+}
+
 /// Copies a directory with everything in it.
 pub(crate) fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
-        platform::check_free_space(to.parent().unwrap_or(to), from.metadata()?.len())?;
         return fs::copy(from, to).map(drop);
     }
     fs::create_dir_all(to)?;

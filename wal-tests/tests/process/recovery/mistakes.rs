@@ -14,6 +14,7 @@ use wal_tests::third_party::copy;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
 use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
+use crate::disk_full::Disk;
 use crate::health::{restart_with, set_flag};
 
 const SLEEPY: &str = "-database-sleep-after=300ms";
@@ -128,6 +129,34 @@ fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
         ]))
     });
     expect_rows(&mut cluster, "acme", &[1, 2]);
+}
+
+#[test]
+fn recovery_without_space_for_a_copy_can_be_repeated() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-log-segment=1MiB"]);
+    let Some(disk) = Disk::mount(cluster.data_dir(0), 256 << 20) else {
+        return;
+    };
+    start(&mut cluster);
+    create(cluster.address(0), "acme");
+    let fill = "CREATE TABLE large AS SELECT zeroblob(30000000)";
+    execute(cluster.address(0), "acme", fill);
+    insert(&mut cluster, "acme", 1);
+    lose_logs(&mut cluster, 0);
+    fixture::write_peers_file(&cluster);
+    disk.leave_free(36 << 20);
+    start(&mut cluster);
+    let recover = ["database", "recover", "-all", "-yes"];
+    let output = run(&[&recover[..], &["-host", cluster.address(0)]].concat());
+    let error = printed(&output).unwrap_err();
+    assert_contains(&error, "node1 is unchanged");
+    assert_contains(&error, "enlarge it, and repeat");
+    cluster.kill(0);
+    start(&mut cluster);
+    assert_contains(&fixture::status(&cluster).unwrap_err(), "acme");
+    disk.leave_free(200 << 20);
+    command(&cluster, &recover);
+    expect_rows(&mut cluster, "acme", &[1]);
 }
 
 #[test]
