@@ -456,6 +456,8 @@ impl<'a> Checkpointer<'a> {
         let now = Instant::now();
         for mut pending in std::mem::take(&mut self.requesters) {
             if *pending.until.get_or_insert(now + RECORD_WAIT) <= now {
+                // The checkpoint remains due, because only its end clears the warning.
+                self.is_forced = true;
                 // The requester may have stopped waiting.
                 let _ = pending.requester.send(Err(error.clone()));
             } else {

@@ -170,6 +170,33 @@ fn blocked_checkpoints_are_reported_by_every_node_and_logged_once() {
 }
 
 #[test]
+fn warning_of_a_blocked_request_ends_with_its_reader_although_writes_continue() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let (client, address) = (cluster.client().clone(), cluster.address(0).to_owned());
+    let write = |sql| drop(client.execute_sql(&address, sql).expect_success());
+    let is_blocked = || {
+        client
+            .get(&address, "/status")
+            .unwrap()
+            .body
+            .contains("is blocking")
+    };
+    write("CREATE TABLE t(v)");
+    let reader = rusqlite::Connection::open(cluster.data_dir(0).join("db.sqlite")).unwrap();
+    reader.execute_batch("BEGIN; SELECT * FROM t;").unwrap();
+    write("INSERT INTO t VALUES(1)");
+    assert_eq!(client.post(&address, "/reap", "", b"").unwrap().status, 500);
+    assert!(is_blocked());
+    drop(reader);
+    cluster.wait("the warning to end", |_| {
+        // This keeps the writer busy, but the WAL too short for a checkpoint of its own.
+        write("DELETE FROM t");
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        (!is_blocked()).then_some(()).ok_or("blocked".to_owned())
+    });
+}
+
+#[test]
 fn missing_or_different_archive_flag_is_reported() {
     let dir = scratch::on_disk();
     let url = archive_url(dir.path());
