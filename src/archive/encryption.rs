@@ -192,5 +192,6 @@ const OBSOLETE_MAGIC: [u8; 8] = *b"\x89WALSE\n\x1a";
 const DERIVATION_SALT: &[u8] = b"wallaby archive age identity";
 const SECRET_BYTES_MIN: usize = 32;
 const KEY_MISSING: &str = "the object is encrypted; pass its key file with --archive-key";
-const KEY_WRONG: &str = "the object was encrypted with a different key, or is corrupt";
+const KEY_WRONG: &str = "the object was encrypted with a different key, or is corrupt; check \
+    that the key file still has all earlier keys";
 const KEY_UNEXPECTED: &str = "a key was given, but the object is not encrypted, or is corrupt";

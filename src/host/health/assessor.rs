@@ -238,7 +238,8 @@ impl Assessor {
 
     fn missing_catalog(&self) -> Problem {
         let error = self.catalog_bootstrapper.last_error();
-        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
+        let error = error.map(|error| format!(": {error}"));
+        let error = error.unwrap_or_else(|| "; the leader's status shows any error".to_owned());
         Problem::critical(
             format!("The catalog of databases is not restored yet{error}."),
             "Start all voters, with -auto-restore if the cluster comes from an archive. If this \

@@ -31,6 +31,7 @@ fn age_decrypts_archive_across_key_rotation() {
     fs::write(&key, &new_text).unwrap();
     start(&mut cluster);
     wait_problem(&mut cluster, "archive", "different key");
+    assert_contains(&archive.restore(&flags).unwrap_err(), "earlier keys");
 
     cluster.kill(0);
     fs::write(&key, new_text + &old_text).unwrap();
