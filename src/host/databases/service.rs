@@ -264,6 +264,8 @@ impl Databases {
             let loaded = changes.wait_for(|records| records.token_secret.is_some());
             drop(loaded.await);
             tasks.spawn("review archives", Arc::clone(&reviewer).run());
+            let comparing = Arc::clone(&rollback_check).compare_with_peers();
+            tasks.spawn("compare sleepers with their peers", comparing);
             if let Some(archiving) = archiving {
                 let comparing =
                     Arc::clone(&rollback_check).compare_with_archive(archiving, reviewer);

@@ -192,12 +192,8 @@ impl LocalScrub {
             this.inventory.load_scrub_times(times.collect());
         })
         .await;
-        // A copy that still replays its log does not list every replica.
-        while self.catalog.refresh().await.is_err() {
-            sleep(PAUSE_MAX / 10).await;
-        }
+        rollback_check.wait_compared().await;
         // The cluster is not known to be redundant meanwhile, so these reads are not paced.
-        rollback_check.compare_with_peers().await;
         for (key, _) in self.groups() {
             self.verify_asleep(key, Depth::SmallFiles).await;
         }

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::reviews::Reviewer;
 use crate::catalog::store::CatalogStore;
+use crate::error::Result;
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::machine::{Condition, Event, Need};
 use crate::lifecycle::table::ReplicaTable;
@@ -30,6 +32,7 @@ pub(crate) struct RollbackCheck {
     nodes: Arc<Nodes>,
     table: Arc<ReplicaTable>,
     directory: Directory,
+    has_compared: watch::Sender<bool>,
 }
 
 impl RollbackCheck {
@@ -44,30 +47,55 @@ impl RollbackCheck {
             nodes: Arc::clone(nodes),
             table: Arc::clone(table),
             directory: directory.clone(),
+            has_compared: watch::Sender::new(false),
         })
     }
 
-    /// Both sides learn from each exchange, so a node that is down is compared when it starts.
-    pub(crate) async fn compare_with_peers(&self) {
-        if self.nodes.endpoint(HOSTS).cluster_version() < ClusterVersion::V0_5 {
-            return;
+    /// Runs until every other member has been compared, however long one of them is cut off.
+    pub(crate) async fn compare_with_peers(self: Arc<Self>) {
+        // A copy that still replays its log does not list every replica.
+        while self.catalog.refresh().await.is_err() {
+            sleep(RETRY_PAUSE).await;
         }
         let own = self.nodes.own();
         let records = self.catalog.select(|record| record.nodes.contains(own));
         let keys = Vec::from_iter(records.iter().filter_map(|record| record.key()));
-        let commits = &self.clean_commits(keys).await;
-        let nodes = self.nodes.list();
-        let peers = nodes.0.keys().filter(|name| *name != own);
-        join_all(peers.map(|peer| async move {
-            for page in commits.chunks(PAGE_REPLICAS) {
-                let request = CompareSleepers(page.to_vec());
-                let Ok(theirs) = self.nodes.call(peer, &request, TIMEOUT).await else {
-                    return;
-                };
-                self.compare(theirs).await;
+        let commits = self.clean_commits(keys).await;
+        let can_ask = self.nodes.endpoint(HOSTS).cluster_version() >= ClusterVersion::V0_5;
+        let mut left = Vec::from_iter(self.nodes.list().0.keys().cloned());
+        left.retain(|peer| can_ask && peer != own);
+        loop {
+            let compared =
+                join_all(left.iter().map(|peer| self.compare_with(peer, &commits))).await;
+            let mut compared = compared.into_iter();
+            let nodes = self.nodes.list();
+            left.retain(|peer| compared.next() != Some(Ok(())) && nodes.0.contains_key(peer));
+            let is_done = !left.iter().any(|peer| nodes.is_healthy(peer));
+            self.has_compared.send_replace(is_done);
+            if left.is_empty() {
+                return;
             }
-        }))
-        .await;
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Waits until the replicas have been compared with those of every healthy member.
+    pub(crate) async fn wait_compared(&self) {
+        drop(
+            self.has_compared
+                .subscribe()
+                .wait_for(|is_done| *is_done)
+                .await,
+        );
+    }
+
+    async fn compare_with(&self, peer: &str, commits: &[(GroupKey, Commit)]) -> Result<()> {
+        for page in commits.chunks(PAGE_REPLICAS) {
+            let request = CompareSleepers(page.to_vec());
+            self.compare(self.nodes.call(peer, &request, TIMEOUT).await?)
+                .await;
+        }
+        Ok(())
     }
 
     /// Gives up the replicas that lack a commit of another node's clean one, and returns the
@@ -117,9 +145,7 @@ impl RollbackCheck {
         operations: Arc<dyn Operations>,
         reviewer: Arc<Reviewer>,
     ) {
-        while self.catalog.refresh().await.is_err() {
-            sleep(RETRY_PAUSE).await;
-        }
+        self.wait_compared().await;
         let own = self.nodes.own();
         let records = self
             .catalog
