@@ -244,7 +244,10 @@ impl Sleep {
         followers: Vec<Option<(Answer, FrameWriter, FrameReader)>>,
     ) {
         let database = leader.database();
-        database.admin().compact().await;
+        // A member that is missing will need the tail, to catch up and to compare its history.
+        if decision.is_clean {
+            database.admin().compact().await;
+        }
         lock.release(agreement(decision.is_clean));
         // On a slow disk the close outlasts the lease, and the followers would elect another
         // leader.
@@ -376,7 +379,9 @@ impl Sleep {
                 status.index = index;
             }
         });
-        database.admin().compact().await;
+        if decision.is_clean {
+            database.admin().compact().await;
+        }
         // The leader may not have polled this replica since its problem arose.
         let is_clean = decision.is_clean && !self.inventory.has_problem(proposal.key);
         lock?.release(agreement(is_clean));
