@@ -24,6 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::consensus::Consensus;
+use crate::rollback::RollbackGuard;
 use raft_log::log::Log;
 use raft_log::{TypeConfig, Vote};
 use runtime::environment::Environment;
@@ -77,6 +78,7 @@ pub struct Elections {
     /// From when this replica may stand for election, if at all.
     stands_from: watch::Sender<Option<Instant>>,
     consensus: Arc<Consensus>,
+    rollback_guard: Arc<RollbackGuard>,
     health: Arc<Health>,
     tasks: Tasks,
     log: Log,
@@ -89,11 +91,17 @@ pub struct Elections {
 }
 
 impl Elections {
-    pub(crate) fn new(env: &Environment, store: &Store, consensus: &Arc<Consensus>) -> Arc<Self> {
+    pub(crate) fn new(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        rollback_guard: &Arc<RollbackGuard>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             // A replica that has just opened first gives an existing leader a lease to reach it.
             stands_from: watch::Sender::new(Some(Instant::now() + consensus.election_timeout())),
             consensus: Arc::clone(consensus),
+            rollback_guard: Arc::clone(rollback_guard),
             health: Arc::clone(&env.health),
             tasks: env.tasks.clone(),
             log: store.log.clone(),
@@ -155,6 +163,9 @@ impl Elections {
 
     /// Requests pre-votes when it is this group's turn, unless `vote` has changed by then.
     async fn stand(&self, vote: Option<Vote>) -> Result<(), Fatal<TypeConfig>> {
+        if !self.rollback_guard.may_stand().await {
+            return Ok(());
+        }
         let turn = if self.is_paced() {
             self.campaigns.acquire().await.ok()
         } else if self.is_urgent.load(Ordering::Relaxed) {

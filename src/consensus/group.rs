@@ -34,6 +34,7 @@ use crate::quorum_space::QuorumSpace;
 use crate::raft::{Raft, known_membership};
 use crate::raft_config::raft_config;
 use crate::resignation::Resignation;
+use crate::rollback::RollbackGuard;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
 use crate::{handshakes, lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
@@ -61,6 +62,8 @@ pub struct RaftGroup {
     pub awaited: AwaitedIndex,
     /// Raft, and the view of the leader and the members.
     pub consensus: Arc<Consensus>,
+    /// Protects the replica from voters that have gone back in time.
+    pub rollback_guard: Arc<RollbackGuard>,
     /// Stands for election.
     pub elections: Arc<Elections>,
     /// Serves the Raft messages of peers.
@@ -82,6 +85,10 @@ impl RaftGroup {
     /// # Errors
     ///
     /// The timeouts are invalid, or Raft cannot read its state.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "shows in one place which part uses which"
+    )]
     pub async fn start(
         env: &Environment,
         store: &Store,
@@ -116,7 +123,8 @@ impl RaftGroup {
             &env.counters,
         );
         let consensus = Consensus::new(env, store, raft, membership, &quorum, &addresses);
-        let elections = Elections::new(env, store, &consensus);
+        let guard = RollbackGuard::open(env, store, &consensus, &addresses).await;
+        let elections = Elections::new(env, store, &consensus, &guard);
         let progress = MembersProgress::new(env, store, &consensus, &transfers);
         let transfer = LeadershipTransfer::new(
             env,
@@ -128,7 +136,10 @@ impl RaftGroup {
             hooks,
         );
         Ok(Self {
-            handler: RaftHandler::new(env, store, &consensus, &elections, &validator, snapshots),
+            handler: RaftHandler::new(
+                env, store, &consensus, &elections, &guard, &validator, snapshots,
+            ),
+            rollback_guard: guard,
             member_admin: MemberAdmin::new(
                 env,
                 &consensus,

@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 use crate::consensus::Consensus;
 use crate::election::Elections;
 use crate::install_snapshot::install;
+use crate::peers::invalid_message::Violation;
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::snapshot_receiver::{SnapshotReceiver, with_progress};
@@ -19,6 +20,7 @@ use crate::peers::wire::{
     AppendReply, Heartbeat, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
 use crate::peers::{append_frame, wire};
+use crate::rollback::RollbackGuard;
 use crate::validation::MessageValidator;
 use mutants::Bug;
 use raft_log::log::Log;
@@ -40,6 +42,7 @@ use transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
 pub struct RaftHandler {
     consensus: Arc<Consensus>,
     elections: Arc<Elections>,
+    rollback_guard: Arc<RollbackGuard>,
     health: Arc<Health>,
     log: Log,
     applied_state: Arc<AppliedStateTracker>,
@@ -58,12 +61,14 @@ impl RaftHandler {
         store: &Store,
         consensus: &Arc<Consensus>,
         elections: &Arc<Elections>,
+        rollback_guard: &Arc<RollbackGuard>,
         validator: &Arc<MessageValidator>,
         snapshots: &Arc<SnapshotReceiver>,
     ) -> Arc<Self> {
         Arc::new(Self {
             consensus: Arc::clone(consensus),
             elections: Arc::clone(elections),
+            rollback_guard: Arc::clone(rollback_guard),
             health: Arc::clone(&env.health),
             log: store.log.clone(),
             applied_state: Arc::clone(&store.applied_state),
@@ -156,7 +161,7 @@ impl RaftHandler {
         peer: &PeerReplica,
         Heartbeat(frame): Heartbeat,
     ) -> Result<AppendReply, Rejection> {
-        let request = match self.validate_append(peer, &frame.0.into()).await {
+        let request = match self.validate_append(peer, &frame.0.into(), false).await {
             Ok(request) => request,
             Err(reply) => return Ok(reply),
         };
@@ -182,15 +187,15 @@ impl RaftHandler {
         // Holds one item per outstanding request. Raft replies in request order.
         let (note, mut messages) = mpsc::unbounded_channel();
         let requests = stream::unfold(
-            (frames, note, arriving, rejecting),
+            (frames, note, arriving, rejecting, true),
             move |state| async move {
-                let (mut frames, note, arriving, rejecting) = state;
+                let (mut frames, note, arriving, rejecting, is_first) = state;
                 let frame = frames.next().await.ok().flatten()?;
-                match arriving.validate_append(&peer, &frame).await {
+                match arriving.validate_append(&peer, &frame, is_first).await {
                     Ok(request) => {
                         // If the receiver is gone, no more replies are sent.
                         let _ = note.send(arriving.record_arrival(&request));
-                        Some((request, (frames, note, arriving, rejecting)))
+                        Some((request, (frames, note, arriving, rejecting, false)))
                     }
                     Err(reply) => {
                         rejecting.get_or_init(|| reply);
@@ -221,16 +226,26 @@ impl RaftHandler {
         &self,
         peer: &PeerReplica,
         frame: &Bytes,
+        opens_stream: bool,
     ) -> Result<AppendEntriesRequest<TypeConfig>, AppendReply> {
         let mut request = append_frame::decode(frame).map_err(|error| {
             tracing::warn!(peer = %peer.host.addr, %error, "rejected a malformed append frame");
             AppendReply::Rejected
         })?;
+        if self.rollback_guard.must_compare(request.vote, opens_stream) {
+            self.compare_history(peer, request.vote).await?;
+        }
         let page_bytes = self.watches.db_stats.borrow().page_size;
         let validated = self
             .validator
             .append(&self.consensus, peer, &mut request, page_bytes);
-        validated.map_err(|_| AppendReply::Rejected)?;
+        if let Err(invalid) = validated {
+            // The majority may have gone back in time while this node was cut off.
+            if invalid.violation == Violation::InconsistentLogIds {
+                self.compare_history(peer, request.vote).await?;
+            }
+            return Err(AppendReply::Rejected);
+        }
         if let Some(HashConflict { entry, base }) = self.hash_chain.find_conflict(&request) {
             return Err(AppendReply::BaseMismatch {
                 entry: log_id_of(entry).into(),
@@ -249,6 +264,12 @@ impl RaftHandler {
             return Err(AppendReply::Rejected);
         }
         Ok(request)
+    }
+
+    async fn compare_history(&self, peer: &PeerReplica, vote: Vote) -> Result<(), AppendReply> {
+        let may_follow = self.validator.leader(&self.consensus, peer, &vote).is_ok()
+            && Box::pin(self.rollback_guard.compare_with(peer, vote)).await;
+        may_follow.then_some(()).ok_or(AppendReply::Rejected)
     }
 
     /// Receives the pages of a snapshot that differ from the local database, installs the snapshot
@@ -291,6 +312,9 @@ impl RaftHandler {
         replies: &mut FrameWriter,
     ) -> Result<WireVote, SnapshotReceiveError> {
         self.validator.leader(&self.consensus, peer, &vote)?;
+        if !self.rollback_guard.compare_with(peer, vote).await {
+            return Err(SnapshotReceiveError::ConflictsWithCommitted);
+        }
         let admit = |manifest: Manifest| async move {
             self.validator.snapshot(peer, &vote, &manifest)?;
             // A new node learns the cluster version here, and needs it to install with one copy.

@@ -17,7 +17,7 @@
 //! | `liveness`, `host_heartbeats` | the heartbeats that the named groups of a host share |
 //! | `resignation`, `slow_disk` | giving up leadership while the disk hangs or is slow |
 //! | `error` | errors of membership changes and leadership transfer |
-//! | `lost_quorum` | recognizing that a majority has lost its data |
+//! | `lost_quorum`, `rollback` | a majority that has lost its data, or gone back in time |
 //! | `recover_cluster`, `rebuild_tasks` | recovery from the loss of quorum or of local data |
 //! | `validation` | validation of incoming Raft messages |
 //! | `leader_contact`, `monitor`, `rounds` | leader contact, silent peers, ReadIndex |
@@ -58,6 +58,7 @@ pub mod recover_cluster;
 pub mod relocation;
 pub mod remains;
 pub mod resignation;
+pub mod rollback;
 pub mod rounds;
 pub mod search;
 pub mod slow_disk;

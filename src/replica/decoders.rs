@@ -27,6 +27,7 @@ use consensus::progress::ProgressRequest;
 use consensus::recent::{EventsRequest, SamplesRequest};
 use consensus::remains::RemainsRequest;
 use consensus::resignation::SyncTimeRequest;
+use consensus::rollback::{HasCommitRequest, LogEndRequest};
 use runtime::call::{Call, CallError, Kind, Request};
 use store::identity::Identity;
 use store::manifest::Manifest;
@@ -91,6 +92,8 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Samples => call::<SamplesRequest>(),
         Kind::SyncTime => call::<SyncTimeRequest>(),
         Kind::Remains => call::<RemainsRequest>(),
+        Kind::LogEnd => call::<LogEndRequest>(),
+        Kind::HasCommit => call::<HasCommitRequest>(),
         Kind::HasUsers => call::<HasUsersRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),

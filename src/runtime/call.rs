@@ -73,6 +73,10 @@ pub enum Kind {
     Remains,
     /// Asks whether the peer runs with `-auth`.
     HasUsers,
+    /// Asks a voter how far its log reaches.
+    LogEnd,
+    /// Asks a leader whether its history has a commit.
+    HasCommit,
 }
 
 impl Kind {

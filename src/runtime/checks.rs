@@ -49,7 +49,7 @@ checks! {
     WriteWait = "write_wait",
     /// Requests fail through no fault of their clients.
     RequestFailures = "request_failures",
-    /// A member's database differs from the leader's at the same index.
+    /// A member's database differs from the leader's, or has commits that the leader lacks.
     Divergence = "divergence",
     /// Another running cluster has a member at the node's address.
     SplitBrain = "split_brain",

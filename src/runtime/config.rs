@@ -105,6 +105,8 @@ pub struct DatabaseConfig {
     pub log_limits: LogOptions,
     /// Set by `salvage`.
     pub is_salvaged: bool,
+    /// Whether the replica had a leader earlier in this process, so that its volume is no old copy.
+    pub has_had_leader: bool,
     /// Raft addresses of nodes to join or, with `bootstrap_expect`, to bootstrap a cluster with.
     pub join: Vec<String>,
     /// Finds further peers, and may allow this node to bootstrap a cluster alone.
@@ -226,6 +228,7 @@ impl DatabaseConfig {
                 ..LogOptions::default()
             },
             is_salvaged: false,
+            has_had_leader: false,
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,

@@ -1,6 +1,6 @@
 //! Opens, closes and removes this node's replicas of named databases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,6 +51,8 @@ pub(crate) struct Opener {
     closed_alone_at: Mutex<BTreeMap<GroupId, Instant>>,
     /// The previous process may have left any replica in that way.
     started_at: Instant,
+    /// The replicas that have gone to sleep together with a leader since then.
+    closed_with_leader: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Opener {
@@ -81,6 +83,7 @@ impl Opener {
             inventory: Arc::clone(inventory),
             closed_alone_at: Mutex::default(),
             started_at: Instant::now(),
+            closed_with_leader: Mutex::default(),
         })
     }
 
@@ -224,7 +227,7 @@ impl Opener {
         let default = &self.config.database;
         let mut config = DatabaseConfig {
             data_dir: self.directory.replica(id),
-
+            has_had_leader: self.closed_with_leader.lock().contains(&id),
             shares_heartbeats: true,
             // The group's own heartbeats are only a fallback, which many groups may need at once.
             heartbeat: Some((default.heartbeat() * 2).min(default.election_timeout() / 2)),
@@ -271,6 +274,8 @@ impl Opener {
         drop(self.registry.close(key.id).await);
         if is_alone {
             self.closed_alone_at.lock().insert(key.id, Instant::now());
+        } else {
+            self.closed_with_leader.lock().insert(key.id);
         }
         let dir = self.directory.replica(key.id);
         let read = move || (scrub_files::scrubbed_at(&dir), scrub_files::finding(&dir));
@@ -312,6 +317,7 @@ impl Opener {
             ));
         }
         let lock = self.table.lock(key, Need::Takeover).await?;
+        self.closed_with_leader.lock().remove(&key.id);
         let directory = self.directory.clone();
         let (table, inventory) = (Arc::clone(&self.table), Arc::clone(&self.inventory));
         let removed = blocking(move || {

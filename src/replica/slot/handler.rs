@@ -29,6 +29,7 @@ use consensus::raft::leader_addr;
 use consensus::recent::{SamplesRequest, serve_events};
 use consensus::remains::RemainsRequest;
 use consensus::resignation::{LatestSync, SyncTimeRequest};
+use consensus::rollback::LogEndRequest;
 use consensus::{lost_quorum, match_index};
 use runtime::auth::Permission;
 use runtime::blocking::{blocking, blocking_in_place};
@@ -252,6 +253,15 @@ impl PeerHandler {
             Kind::Remains => {
                 let own = self.replica()?.group.progress.remains.own();
                 call.serve(|RemainsRequest| ready(Ok(own))).await
+            }
+            Kind::LogEnd => {
+                let end = self.replica()?.group.rollback_guard.log_end();
+                call.serve(|LogEndRequest| ready(Ok(end))).await
+            }
+            Kind::HasCommit => {
+                let node = self.replica()?;
+                call.serve(|request| node.group.rollback_guard.has_commit(request))
+                    .await
             }
             Kind::HasUsers => {
                 let has_users = self.0.resources.authorizer.has_credential_store();

@@ -1,0 +1,310 @@
+//! Protects the commits of one replica from a majority whose volumes have gone back in time.
+//!
+//! Raft assumes that no voter forgets an entry. Voters that start from old snapshots could elect one
+//! of their own, which would then overwrite the only current replica. Two rules prevent that:
+//!
+//! * In the first election after a start, a voter lets a longer log win. If the current replica
+//!   runs, the others therefore just catch up.
+//! * Before a replica follows its first leader, or receives a snapshot, it asks whether the leader
+//!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
+//!
+//! The leader cannot tell once it has purged that part of its log. The empty file
+//! `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit again.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use openraft::EntryPayload;
+use serde::{Deserialize, Serialize};
+
+use crate::consensus::Consensus;
+use crate::peers::addresses::Addresses;
+use crate::peers::wire::{WireLogId, WireVote};
+use crate::validation::agree;
+use pages::{DiskTarget, disk_call};
+use raft_log::log::Log;
+use raft_log::{Entry, LogId, Vote, log_id_of};
+use runtime::blocking::blocking;
+use runtime::call::{CallError, Rejection, call};
+use runtime::checks::{Check, Problem};
+use runtime::environment::Environment;
+use runtime::health::Health;
+use runtime::request;
+use store::applied_state::AppliedStateTracker;
+use store::hash_chain::HashChain;
+use store::identity::write_durably;
+use store::open::Store;
+use transport::{Endpoint, Peer, PeerReplica};
+use wal::{ClusterVersion, DeltaHeader};
+
+/// Asks a voter for the last entry of its log. A voter that cannot stand for election has none.
+#[derive(Deserialize, Serialize)]
+pub struct LogEndRequest;
+request!(LogEnd, Control, LogEndRequest => Option<WireLogId>);
+
+/// Asks a leader whether its history has a commit. The response is `None` if it cannot tell.
+#[derive(Deserialize, Serialize)]
+pub struct HasCommitRequest {
+    commit: Commit,
+    /// The last applied entry. Two histories cannot be joined even if only their leaders differ.
+    applied: WireLogId,
+    leader: WireVote,
+    /// Whether the sender has seen a later term, in which the commit may have been decided.
+    may_be_deposed: bool,
+}
+request!(HasCommit, Control, HasCommitRequest => Option<bool>);
+
+/// A leader that has gone back in time can repeat its term, so an ID alone identifies no commit.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+struct Commit {
+    id: WireLogId,
+    hash: u128,
+    time_us: u64,
+}
+
+impl Commit {
+    /// Another hash at the same time is a corrupt copy of the commit, which `HashChain` handles.
+    fn is(self, id: LogId, hash: u128, time_us: u64) -> bool {
+        LogId::from(self.id) == id && (self.hash == hash || self.time_us == time_us)
+    }
+}
+
+/// Applies both rules to one replica, and answers for it.
+pub struct RollbackGuard {
+    consensus: Arc<Consensus>,
+    endpoint: Endpoint,
+    addresses: Arc<Addresses>,
+    health: Arc<Health>,
+    log: Log,
+    applied_state: Arc<AppliedStateTracker>,
+    hash_chain: Arc<HashChain>,
+    dir: PathBuf,
+    /// Whether the replica has followed a leader since the process started, or had no commit.
+    is_compared: AtomicBool,
+    has_diverged: AtomicBool,
+    /// The comparisons in a row that got no response.
+    failures: AtomicU32,
+    first_candidacy: OnceLock<Instant>,
+}
+
+impl RollbackGuard {
+    pub(crate) async fn open(
+        env: &Environment,
+        store: &Store,
+        consensus: &Arc<Consensus>,
+        addresses: &Arc<Addresses>,
+    ) -> Arc<Self> {
+        let has_commit = store.applied_state.positions().data.is_some();
+        let guard = Self {
+            consensus: Arc::clone(consensus),
+            endpoint: env.endpoint.clone(),
+            addresses: Arc::clone(addresses),
+            health: Arc::clone(&env.health),
+            log: store.log.clone(),
+            applied_state: Arc::clone(&store.applied_state),
+            hash_chain: Arc::clone(&store.hash_chain),
+            dir: env.options.data_dir.clone(),
+            is_compared: AtomicBool::new(env.options.has_had_leader || !has_commit),
+            has_diverged: AtomicBool::new(false),
+            failures: AtomicU32::new(0),
+            first_candidacy: OnceLock::new(),
+        };
+        let marker = guard.dir.join(guard.marker_name());
+        let is_marked = move || {
+            // A replica that was rebuilt in the same directory has nothing left to protect.
+            if !has_commit && marker.exists() {
+                drop(fs::remove_file(&marker));
+            }
+            has_commit && marker.exists()
+        };
+        let is_marked = blocking(move || disk_call(DiskTarget::Directory, is_marked)).await;
+        guard.set_diverged(is_marked).await;
+        Arc::new(guard)
+    }
+
+    /// Whether this voter may stand for election now.
+    pub(crate) async fn may_stand(&self) -> bool {
+        if self.has_diverged.load(Ordering::Relaxed) {
+            return false;
+        }
+        let waited = self.first_candidacy.get_or_init(Instant::now).elapsed();
+        if self.is_compared.load(Ordering::Relaxed) || waited > LONGER_LOG_WAIT || !self.can_ask() {
+            return true;
+        }
+        let mut voters = self.consensus.known_members();
+        voters.retain(|member| member.voter && member.raft_id != self.consensus.raft_id());
+        let peers = voters
+            .iter()
+            .map(|voter| self.peer(voter.raft_id, &voter.raft_addr));
+        // A node that is down must not delay the waking of every named database.
+        let peers =
+            peers.filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats());
+        let may_be_longer = peers.map(|peer| async move {
+            match call(&peer, &LogEndRequest, CALL_TIMEOUT).await {
+                Ok(end) => end.map(LogId::from) > self.log.last().map(log_id_of),
+                Err(CallError::Rejected(Rejection::NotRunning)) => true,
+                Err(_) => waited < OPENING_WAIT,
+            }
+        });
+        !join_all(may_be_longer).await.contains(&true)
+    }
+
+    /// Whether a message of `leader` must wait for [`Self::compare_with`]. A new stream in a known
+    /// term may come from a leader that has gone back in time, and has won that term again.
+    pub(crate) fn must_compare(&self, leader: Vote, opens_stream: bool) -> bool {
+        let has_led_before = || {
+            let commit = self.applied_state.positions().data;
+            commit.is_some_and(|commit| log_id_of(commit).leader_id >= leader.leader_id)
+        };
+        !self.is_compared.load(Ordering::Relaxed) || (opens_stream && has_led_before())
+    }
+
+    /// Asks `leader` for this replica's last commit, and returns whether it may be followed.
+    pub(crate) async fn compare_with(&self, sender: &PeerReplica, leader: Vote) -> bool {
+        // The vote is read last, so that it is no older than the term that decided the commit.
+        let commit = self.last_commit().filter(|_| self.can_ask());
+        let applied = self.applied_state.positions().applied;
+        let may_be_deposed = self.log.vote().map(|own| own.leader_id) > Some(leader.leader_id);
+        if let Some((commit, applied)) = commit.zip(applied) {
+            let request = HasCommitRequest {
+                commit,
+                applied: log_id_of(applied).into(),
+                leader: leader.into(),
+                may_be_deposed,
+            };
+            let peer = self.peer(sender.raft_id, &sender.host.addr.to_string());
+            if let Ok(verdict) = call(&peer, &request, self.consensus.election_timeout()).await {
+                self.failures.store(0, Ordering::Relaxed);
+                if let Some(has_commit) = verdict {
+                    self.set_diverged(!has_commit).await;
+                }
+            } else if !may_be_deposed
+                && self.failures.fetch_add(1, Ordering::Relaxed) < FAILURES_MAX
+            {
+                return false;
+            }
+        }
+        let may_follow = !self.has_diverged.load(Ordering::Relaxed);
+        self.is_compared
+            .fetch_or(may_follow && !may_be_deposed, Ordering::Relaxed);
+        may_follow
+    }
+
+    /// Serves [`LogEndRequest`].
+    pub fn log_end(&self) -> Option<WireLogId> {
+        let can_stand =
+            self.health.disk.hung().is_none() && !self.has_diverged.load(Ordering::Relaxed);
+        self.log
+            .last()
+            .filter(|_| can_stand)
+            .map(|last| log_id_of(last).into())
+    }
+
+    /// Serves [`HasCommitRequest`]. Only the latest leader must have every commit.
+    pub async fn has_commit(&self, request: HasCommitRequest) -> Result<Option<bool>, Rejection> {
+        let consensus = &self.consensus;
+        if !consensus.is_leader(Vote::from(request.leader).leader_id)
+            || (request.may_be_deposed && consensus.confirm(CALL_TIMEOUT).await.is_none())
+        {
+            return Err(Rejection::declined("the node is not the leader"));
+        }
+        let applied = LogId::from(request.applied);
+        let last = self.log.last().map(log_id_of);
+        let has_applied = match last {
+            Some(last) if last.index > applied.index => {
+                let entry = self.read(applied.index).await;
+                entry.map_or(agree(&last, &applied), |entry| entry.log_id == applied)
+            }
+            last => last == Some(applied),
+        };
+        if !has_applied {
+            return Ok(Some(false));
+        }
+        Ok(self.find(request.commit).await)
+    }
+
+    async fn find(&self, sought: Commit) -> Option<bool> {
+        let id = LogId::from(sought.id);
+        let has_applied = self.applied_state.positions().index() >= id.index;
+        let last = self.last_commit()?;
+        let last_id = LogId::from(last.id);
+        if has_applied && (last_id.index <= id.index || !agree(&last_id, &id)) {
+            return Some(sought.is(last_id, last.hash, last.time_us));
+        }
+        let entry = self.read(id.index).await?;
+        let EntryPayload::Normal(payload) = entry.payload else {
+            return Some(false);
+        };
+        let header = DeltaHeader::peek(&payload.0);
+        Some(
+            header
+                .is_some_and(|header| sought.is(entry.log_id, header.hash_after.0, header.time.0)),
+        )
+    }
+
+    async fn read(&self, index: u64) -> Option<Entry> {
+        let log = self.log.clone();
+        blocking(move || log.read_blocking(index, index, 1).ok()?.pop()).await
+    }
+
+    fn peer(&self, id: u64, fallback_addr: &str) -> Peer {
+        self.endpoint
+            .peer(&self.addresses.of(id, fallback_addr), Some(id))
+    }
+
+    /// Release 0.4 knows neither request.
+    fn can_ask(&self) -> bool {
+        self.consensus.cluster_version() >= ClusterVersion::V0_5
+    }
+
+    fn last_commit(&self) -> Option<Commit> {
+        let position = self.applied_state.positions().data?;
+        Some(Commit {
+            id: log_id_of(position).into(),
+            hash: self.hash_chain.hash_after(position)?.0,
+            time_us: self.applied_state.clock.last().0,
+        })
+    }
+
+    /// A recovery changes the cluster's ID, and so ends the finding.
+    fn marker_name(&self) -> String {
+        let cluster = self.consensus.cluster_id();
+        format!("diverged-{:032x}", cluster.map_or(0, |cluster| cluster.0))
+    }
+
+    async fn set_diverged(&self, has_diverged: bool) {
+        if self.has_diverged.swap(has_diverged, Ordering::Relaxed) == has_diverged {
+            return;
+        }
+        self.is_compared.store(false, Ordering::Relaxed);
+        let problem = has_diverged.then(|| Problem::critical(CAUSE, REMEDY));
+        self.health.reported.set(Check::Divergence, problem);
+        let (dir, name) = (self.dir.clone(), self.marker_name());
+        let record = move || {
+            if !has_diverged {
+                drop(fs::remove_file(dir.join(name)));
+            } else if let Err(error) = write_durably(&dir, &name, &[]) {
+                tracing::warn!(%error, "cannot record the divergence; do not restart this node");
+            }
+        };
+        blocking(move || disk_call(DiskTarget::Directory, record)).await;
+    }
+}
+
+const CAUSE: &str = "The node and its leader have different histories, so the node does not follow. \
+    A majority of the voters was probably started from old copies of their volumes.";
+const REMEDY: &str = "Stop all nodes. Move the data directories that came from old copies aside; \
+    they have the writes since the mistake. Recover from the other nodes with raft/peers.json \
+    (wallaby help cluster), and run `wallaby database recover -all`. To keep the old copies \
+    instead, recover from those.";
+/// The voter with the longer log may be unable to win, for example in a partial partition.
+const LONGER_LOG_WAIT: Duration = Duration::from_secs(3);
+/// The nodes of a group that wakes begin to open their replicas at almost the same time.
+const OPENING_WAIT: Duration = Duration::from_millis(250);
+/// A replica that has missed a change of the leader's address learns it only by following.
+const FAILURES_MAX: u32 = 5;
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
