@@ -208,6 +208,17 @@ pub enum PasswordCheck {
     },
 }
 
+/// What a voter tells another about a password that it has accepted.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct PasswordProbe {
+    /// The user who has logged in.
+    pub username: String,
+    /// The fingerprint of the password.
+    pub fingerprint: [u8; 2],
+    /// The receiver's masked hash, and whether the password fits it.
+    pub verdict: Option<(String, bool)>,
+}
+
 /// Starts the fingerprint of a node that knows only which value it does not have.
 pub const REJECTED: &str = "rejects ";
 
@@ -238,9 +249,20 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
         self.check(caller) == PasswordCheck::Correct
     }
 
-    /// Like [`Self::verify`], for a password that another node has accepted. If it is wrong here,
-    /// [`Self::fingerprints`] has its value after the prefix [`REJECTED`].
-    fn cross_check(&self, _caller: &Credentials) {}
+    /// Describes an accepted password. Computes a hash if it gets another node's `masked` one.
+    fn probe(&self, _caller: &Credentials, _masked: Option<String>) -> Option<PasswordProbe> {
+        None
+    }
+
+    /// The memory that [`Self::probe`] needs, or `None` if the hash is invalid or too expensive.
+    fn probe_bytes(&self, _masked: &str) -> Option<u64> {
+        None
+    }
+
+    /// Records a verdict for [`Self::fingerprints`]. Returns the masked hash while one is missing.
+    fn cross_check(&self, _probe: &PasswordProbe) -> Option<String> {
+        None
+    }
 
     /// Named values that are equal on two nodes with the same users, and reveal no secret. A value
     /// that is not known yet is left out.

@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::audit::{AuditEvent, AuditKind, AuditLog};
-use crate::auth::{CredentialStore, Credentials, PasswordCheck, address_group};
+use crate::auth::{CredentialStore, Credentials, PasswordCheck, PasswordProbe, address_group};
 use crate::blocking::blocking;
 
 /// Why credentials were not accepted.
@@ -160,25 +160,23 @@ impl Logins {
         checked
     }
 
-    /// The credentials that have succeeded since the last call.
-    pub fn take_recent(&self) -> Vec<Credentials> {
-        self.state.lock().recent.drain().collect()
+    /// The credentials that have succeeded since the last call, and a probe for each.
+    pub fn take_recent(&self) -> (Vec<Credentials>, Vec<PasswordProbe>) {
+        let recent = std::mem::take(&mut self.state.lock().recent);
+        let pair = |caller: Credentials| self.store.probe(&caller, None).map(|it| (caller, it));
+        recent.into_iter().filter_map(pair).unzip()
     }
 
-    /// Tries credentials that another node has accepted. A failure slows no client down.
-    pub async fn cross_check(&self, callers: Vec<Credentials>) {
-        for caller in callers {
-            if let PasswordCheck::NeedsHash { bytes } = self.store.check(&caller)
-                && let Ok(permits) = self.reserve_hash(&caller, bytes).await
-            {
-                let store = Arc::clone(&self.store);
-                blocking(move || {
-                    store.cross_check(&caller);
-                    drop(permits);
-                })
-                .await;
-            }
-        }
+    /// Tries an accepted password on another node's masked hash. A failure slows no client down.
+    pub async fn probe(&self, caller: Credentials, masked: String) -> Option<PasswordProbe> {
+        let bytes = self.store.probe_bytes(&masked)?;
+        let permits = self.reserve_hash(&caller, bytes).await.ok()?;
+        let store = Arc::clone(&self.store);
+        blocking(move || {
+            let _permits = permits;
+            store.probe(&caller, Some(masked))
+        })
+        .await
     }
 
     /// Waits until a failed login may be reported. A guesser who waits for responses then sends

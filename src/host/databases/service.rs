@@ -50,7 +50,6 @@ use crate::statistics::NodeStatistics;
 use replica::host_heartbeats::{self, HostHeartbeats};
 use replica::{Database, Resources};
 use runtime::blocking::blocking;
-use runtime::logins::Logins;
 use runtime::tasks::Tasks;
 use transport::{BoxFuture, FrameReader, FrameWriter, GroupId, Handler, PeerReplica};
 
@@ -182,7 +181,6 @@ impl Databases {
         );
 
         let handlers = Arc::new(Handlers {
-            logins: resources.authorizer.logins.clone(),
             table: Arc::clone(&table),
             reporter: Arc::clone(&reporter),
             driver: Arc::clone(&driver),
@@ -224,7 +222,7 @@ impl Databases {
             .spawn("drive the replicas", driver.run(jobs));
         tasks.spawn("record evidence", Arc::clone(&reporter).sample_default());
         if let Some(logins) = resources.authorizer.logins.clone() {
-            tasks.spawn("share logins", Arc::clone(&reporter).share_logins(logins));
+            tasks.spawn("probe hashes", Arc::clone(&reporter).probe_hashes(logins));
         }
         tasks.spawn("poll nodes", reporter.keep_polling());
         let prioritizing =
@@ -348,7 +346,6 @@ impl Handler for Service {
 
 /// The owners that serve the requests of other hosts.
 struct Handlers {
-    logins: Option<Arc<Logins>>,
     table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
     driver: Arc<Driver>,
@@ -371,12 +368,7 @@ impl Handlers {
         match request {
             Request::Report => respond(GetReport, |_| ready(Ok(self.reporter.report()))),
             Request::Evidence(call) => respond(call, |call| self.reporter.evidence(call).map(Ok)),
-            Request::CrossCheck(call) => respond(call, |call| async move {
-                if let Some(logins) = &self.logins {
-                    logins.cross_check(call.0).await;
-                }
-                Ok(())
-            }),
+            Request::CrossCheck(it) => respond(it, |it| ready(Ok(self.reporter.cross_check(&it)))),
             Request::Refresh => respond(Refresh, |_| self.supervisor.refresh()),
             Request::Wake(call) => respond(call, |Wake(key, purpose)| {
                 self.driver.wake_for_peer(key, purpose)

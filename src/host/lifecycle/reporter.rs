@@ -106,18 +106,36 @@ impl Reporter {
         }
     }
 
-    /// Shows the other voters the passwords in use, which each would get anyway as the leader. A
-    /// read replica may have other users on purpose. Runs until the host closes.
-    pub(crate) async fn share_logins(self: Arc<Self>, logins: Arc<Logins>) {
+    /// Tries the passwords in use on the masked hashes of the other voters. A read replica may have
+    /// other users on purpose. Runs until the host closes.
+    pub(crate) async fn probe_hashes(self: Arc<Self>, logins: Arc<Logins>) {
         loop {
             Timer::Health.wait().await;
-            let (callers, nodes) = (logins.take_recent(), self.nodes.update());
+            let ((callers, probes), nodes) = (logins.take_recent(), self.nodes.update());
             let voters = nodes.0.iter().filter(|(_, node)| node.member.voter);
-            let voters = Vec::from_iter(voters.map(|(name, _)| name.clone()));
-            if !callers.is_empty() && voters.contains(self.nodes.own()) {
-                self.nodes.tell(&voters, &CrossCheck(callers)).await;
+            let mut voters = Vec::from_iter(voters.map(|(name, _)| name.clone()));
+            if callers.is_empty() || !voters.contains(self.nodes.own()) {
+                continue;
+            }
+            voters.retain(|name| name != self.nodes.own());
+            let request = CrossCheck(probes);
+            for name in &voters {
+                let hashes = self.nodes.call(name, &request, PROBE_TIMEOUT).await;
+                for (caller, masked) in callers.iter().zip(hashes.unwrap_or_default()) {
+                    let Some(masked) = masked else { continue };
+                    let verdict = logins.probe(caller.clone(), masked).await;
+                    let verdict = CrossCheck(Vec::from_iter(verdict));
+                    // The voter asks again after the next login if this is lost.
+                    drop(self.nodes.call(name, &verdict, PROBE_TIMEOUT).await);
+                }
             }
         }
+    }
+
+    /// Serves [`CrossCheck`].
+    pub(crate) fn cross_check(&self, request: &CrossCheck) -> Vec<Option<String>> {
+        let probes = request.0.iter();
+        Vec::from_iter(probes.map(|probe| self.users.as_ref()?.cross_check(probe)))
     }
 
     /// Serves [`GetEvidence`]. Reads no file, so that it works while the disk hangs.
@@ -271,3 +289,4 @@ impl Reporter {
 
 /// Half of the time for which the sender of [`GetEvidence`] waits.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

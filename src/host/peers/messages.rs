@@ -17,7 +17,7 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
-use runtime::auth::Credentials;
+use runtime::auth::PasswordProbe;
 use runtime::checks::{Effect, Problem, Topic};
 use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
 use runtime::promises::Capacity;
@@ -95,7 +95,7 @@ calls! {
     // A large listing must not delay heartbeats.
     Statistics, Data, Statistics => Listing;
     Evidence, Data, GetEvidence => Evidence;
-    CrossCheck, Data, CrossCheck => ();
+    CrossCheck, Data, CrossCheck => Vec<Option<String>>;
 }
 
 /// Asks a node for its [`Report`].
@@ -108,9 +108,9 @@ pub(crate) struct GetEvidence {
     pub(crate) running: Vec<u64>,
 }
 
-/// Has a voter try passwords that the sender has accepted, so that its [`Evidence`] covers them.
+/// Tells a voter about logins. It replies to each with its masked hash if it needs a verdict.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct CrossCheck(pub(crate) Vec<Credentials>);
+pub(crate) struct CrossCheck(pub(crate) Vec<PasswordProbe>);
 
 /// Has a node refresh its copy of the catalog, and apply the copy to its open replicas.
 pub(crate) struct Refresh;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use argon2::password_hash::{self, PasswordHasher, PasswordVerifier};
+use argon2::password_hash::{self, CustomizedPasswordHasher, PasswordHasher, PasswordVerifier};
 use argon2::{Algorithm, Argon2, Params, PasswordHash};
 
 /// The prefix of all Argon2 hashes in PHC format.
@@ -99,9 +99,29 @@ impl Hash {
         let verified = Argon2::default().verify_password(password.as_bytes(), self.text.as_str());
         verified.is_ok()
     }
+
+    /// This hash with all but 16 bits of its digest set to zero, which other nodes may see.
+    pub(crate) fn masked(&self) -> Option<String> {
+        let mut parsed = PasswordHash::new(&self.text).ok()?;
+        let mut digest = parsed.hash?.as_bytes().to_vec();
+        digest[UNMASKED_BYTES..].fill(0);
+        parsed.hash = digest.as_slice().try_into().ok();
+        Some(parsed.to_string())
+    }
+
+    /// Like [`Self::verifies`], for a masked hash. It is too weak to authenticate anyone.
+    pub(crate) fn fits(&self, password: &str) -> Option<bool> {
+        let own = PasswordHash::new(&self.text).ok()?;
+        let (params, salt) = (Params::try_from(&own).ok()?, own.salt?);
+        let derived: PasswordHash = Argon2::default()
+            .hash_password_customized(password.as_bytes(), &salt, None, own.version, params)
+            .ok()?;
+        Some(derived.hash?.as_bytes()[..UNMASKED_BYTES] == own.hash?.as_bytes()[..UNMASKED_BYTES])
+    }
 }
 
 const PASS_TIME_PER_KIB: Duration = Duration::from_micros(4);
+const UNMASKED_BYTES: usize = 2;
 const SALT_BYTES: usize = 16;
 const MEMORY_KIB_MAX: u32 = 256 << 10;
 const PASSES_MAX: u32 = 16;

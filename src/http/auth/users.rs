@@ -41,7 +41,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
 use runtime::auth::{
-    CredentialStore, Credentials, PasswordCheck, Permission, REJECTED, SessionLevel,
+    CredentialStore, Credentials, PasswordCheck, PasswordProbe, Permission, REJECTED, SessionLevel,
     SessionOptions, UserDatabases,
 };
 use runtime::unknown_field::UnknownField;
@@ -210,8 +210,8 @@ enum Secret {
 struct Verified {
     /// Set by the first successful verification.
     right: OnceLock<Known>,
-    /// The fingerprint of the last wrong password that another node had accepted.
-    wrong: Mutex<Option<[u8; 2]>>,
+    /// The fingerprint of the last password that another node has tried, and whether it fits.
+    probed: Mutex<Option<([u8; 2], bool)>>,
 }
 
 /// What is kept of a password that is known to be right.
@@ -366,28 +366,48 @@ impl CredentialStore for Users {
         self.check(caller) == PasswordCheck::Correct
     }
 
-    fn cross_check(&self, caller: &Credentials) {
-        let fingerprint = Some(Known::new(&self.key, &caller.password).fingerprint);
-        if let Some(user) = self.table().users.get(&caller.username)
-            && let Secret::Hashed { verified, .. } = &user.secret
-            && *verified.wrong.lock() != fingerprint
-            && !self.verify(caller)
-        {
-            *verified.wrong.lock() = fingerprint;
+    fn probe(&self, caller: &Credentials, masked: Option<String>) -> Option<PasswordProbe> {
+        let fits = |masked: &str| Hash::parse(masked).ok()??.fits(&caller.password);
+        let fits = masked.as_deref().and_then(fits);
+        Some(PasswordProbe {
+            username: caller.username.clone(),
+            fingerprint: Known::new(&self.key, &caller.password).fingerprint,
+            verdict: masked.zip(fits),
+        })
+    }
+
+    fn probe_bytes(&self, masked: &str) -> Option<u64> {
+        Some(Hash::parse(masked).ok()??.bytes)
+    }
+
+    fn cross_check(&self, probe: &PasswordProbe) -> Option<String> {
+        let table = self.table();
+        let Secret::Hashed { hash, verified } = &table.users.get(&probe.username)?.secret else {
+            return None;
+        };
+        let (masked, mut probed) = (hash.masked()?, verified.probed.lock());
+        let is_settled = probed.is_some_and(|(tried, fits)| fits || tried == probe.fingerprint);
+        match &probe.verdict {
+            _ if is_settled || verified.right.get().is_some() => {}
+            // A reload may have replaced the hash that the verdict is about.
+            Some((tried, fits)) if *tried == masked => *probed = Some((probe.fingerprint, *fits)),
+            _ => return Some(masked),
         }
+        None
     }
 
     /// Salted hashes cannot be compared, so a hashed password counts from a login on any voter.
     fn fingerprints(&self) -> Vec<(String, String)> {
         let table = self.table();
         let passwords = table.users.iter().filter_map(|(name, user)| {
-            let (prefix, fingerprint) = match &user.secret {
-                Secret::Plain(known) => ("", known.fingerprint),
+            let (fingerprint, fits) = match &user.secret {
+                Secret::Plain(known) => (known.fingerprint, true),
                 Secret::Hashed { verified, .. } => match verified.right.get() {
-                    Some(known) => ("", known.fingerprint),
-                    None => (REJECTED, (*verified.wrong.lock())?),
+                    Some(known) => (known.fingerprint, true),
+                    None => (*verified.probed.lock())?,
                 },
             };
+            let prefix = if fits { "" } else { REJECTED };
             let setting = format!("-auth (the password of {name})");
             Some((setting, format!("{prefix}{fingerprint:?}")))
         });
