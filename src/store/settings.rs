@@ -44,9 +44,9 @@ pub enum Change {
     RestoreForeignKeys(CommitTime),
     /// Starts change data capture, unless it is running.
     EnableCapture,
-    /// Also forgets the webhook.
+    /// Keeps the webhook's position, so that its receiver later learns of the gap.
     DisableCapture,
-    /// Enables capture. Delivery starts after the entry that carries this change.
+    /// Enables capture. The first delivery starts after the entry that carries this change.
     StartWebhook,
     /// The webhook's receiver has everything up to this index.
     Acknowledge(u64),
@@ -117,7 +117,7 @@ impl Change {
             Self::RestoreForeignKeys(time) if time != settings.foreign_keys_time => {}
             Self::RestoreForeignKeys(_) => settings.foreign_keys = Some(true),
             Self::EnableCapture => settings.capture_index = start(settings.capture_index),
-            Self::DisableCapture => (settings.capture_index, settings.webhook_index) = (None, None),
+            Self::DisableCapture => settings.capture_index = None,
             Self::StartWebhook => {
                 settings.capture_index = start(settings.capture_index);
                 settings.webhook_index = start(settings.webhook_index);

@@ -64,7 +64,7 @@ impl<'a> RetainedLog<'a> {
             retention: self.source.options.changes.retention,
             backlog_max: self.backlog_max(),
             commit_index,
-            acknowledged_index: settings.webhook_index,
+            acknowledged_index: settings.capture_index.and(settings.webhook_index),
             backlog: backlog.unwrap_or_default(),
             consumers: self.consumers.len(),
             consumer_lag: LogSize {
@@ -93,7 +93,7 @@ impl<'a> RetainedLog<'a> {
 
     /// The acknowledged index, if this node retains its log for the webhook.
     fn webhook_index(&self) -> Option<u64> {
-        let index = self.settings.webhook_index;
+        let index = self.settings.capture_index.and(self.settings.webhook_index);
         index.filter(|_| self.source.options.changes.has_webhook)
     }
 

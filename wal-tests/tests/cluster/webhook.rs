@@ -7,7 +7,7 @@ use host::HostConfig;
 use ops::{Webhook, WebhookOptions};
 use runtime::changes::Retention;
 use runtime::checks::{Check, Problem, Severity};
-use wal_tests::in_process::InProcessCluster;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 use wal_tests::webhook::{Mode, Receiver};
 use wallaby_http::encoding::duration;
@@ -149,6 +149,33 @@ fn leader_without_webhook_is_reported_and_misses_nothing() {
         sleep(Duration::from_secs(5));
         assert_eq!(receiver.rowids(), [1, 2]);
         assert_eq!(followers.map(|node| problem(&cluster, node)), [None, None]);
+    });
+}
+
+#[test]
+fn receiver_gets_a_reset_for_writes_while_capture_was_disabled() {
+    simulated(|| {
+        let receiver = Receiver::start(Mode::Up, None);
+        let mut cluster = InProcessCluster::start(1, 0, tune);
+        for (id, has_webhook) in [(1, true), (2, false), (3, true)] {
+            cluster.kill(0);
+            cluster.options(0).database.changes.has_webhook = has_webhook;
+            cluster.start_node(0);
+            cluster.wait_ready();
+            if has_webhook {
+                start_webhook(&cluster, 0, &receiver);
+            } else {
+                let disabling = cluster.at(0, |node| async move {
+                    node.admin().set_capture(false, WAIT_TIMEOUT, None).await
+                });
+                cluster.join(disabling).unwrap();
+            }
+            insert(&cluster, id);
+            sleep(Duration::from_secs(5));
+        }
+        assert_eq!(receiver.rowids(), [1, 3]);
+        assert_eq!(receiver.messages()[1]["reset"], "gap");
+        assert_eq!(problem(&cluster, 0).unwrap().severity, Severity::Critical);
     });
 }
 
