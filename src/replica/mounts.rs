@@ -152,6 +152,13 @@ impl Mounts {
             .filter(|_| self.is_finalized())
     }
 
+    /// Whether the database has had an application, which has not run since a restore. The archive
+    /// has its file name, but not the lease.
+    pub(crate) fn awaits_application(&self) -> bool {
+        let settings = self.settings.get();
+        settings.mount_file.is_some() && settings.mount_lease.epoch == 0
+    }
+
     fn is_finalized(&self) -> bool {
         self.consensus.cluster_version() >= ClusterVersion::V0_5
     }

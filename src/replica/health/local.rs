@@ -170,10 +170,13 @@ impl HealthMonitor {
 
     fn check_mounts(&self) -> [(Check, Option<Problem>); 3] {
         match self.mounts_status() {
-            Some(status) => {
-                mounts::check(&status, &self.mounts.claims(), self.mounts.unmonitored())
-            }
-            None => mounts::check(&MountsStatus::default(), &[], None),
+            Some(status) => mounts::check(
+                &status,
+                &self.mounts.claims(),
+                self.mounts.unmonitored(),
+                self.mounts.awaits_application(),
+            ),
+            None => mounts::check(&MountsStatus::default(), &[], None, false),
         }
     }
 

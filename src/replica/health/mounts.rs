@@ -11,6 +11,7 @@ pub(super) fn check(
     status: &MountsStatus,
     claims: &[Claim],
     unmonitored: Option<String>,
+    awaits_application: bool,
 ) -> [(Check, Option<Problem>); 3] {
     let mounts = || status.mounts.iter();
     let lag = mounts().find_map(lag).or_else(|| silence(status));
@@ -19,7 +20,8 @@ pub(super) fn check(
         .find_map(failure)
         .or_else(|| mounts().find_map(rejection))
         .or_else(|| unmonitored.map(|name| outdated(&name)));
-    let lease = holder(status, claims).or_else(|| claims.iter().find_map(standby));
+    let lease =
+        holder(status, claims, awaits_application).or_else(|| claims.iter().find_map(standby));
     [
         (Check::MountLag, lag),
         (Check::MountCommit, commit),
@@ -86,7 +88,7 @@ fn failure(claim: &Claim) -> Option<Problem> {
 }
 
 /// Once a mount that may write has a command, the application is meant to run.
-fn holder(status: &MountsStatus, claims: &[Claim]) -> Option<Problem> {
+fn holder(status: &MountsStatus, claims: &[Claim], awaits_application: bool) -> Option<Problem> {
     let is_wanted = status.is_leased
         || claims
             .iter()
@@ -102,6 +104,9 @@ fn holder(status: &MountsStatus, claims: &[Claim]) -> Option<Problem> {
         }
         Some((name, CommandState::Unfit(cause))) => {
             format!("The mount {name} has given up the lease, and none has taken over: {cause}.")
+        }
+        _ if awaits_application => {
+            "No mount has run the application since the restore, so restart its mounts.".to_owned()
         }
         _ if is_wanted => "No connected mount runs the application.".to_owned(),
         _ => return None,

@@ -190,12 +190,22 @@ fn identity_outlasts_restores_and_recoveries() {
     let hosts = fixture.cluster.addresses();
     create(&hosts[0], "a");
     execute(&hosts[0], "a", SCHEMA);
+    let application = &mut Mount::prepare(&hosts, &["-database", "a"], &["true"]);
+    assert_runs(application);
     let both = &mut Mount::prepare(&hosts, &["-database", "a,default"], &[]);
     increment(both, &["a", "default"]);
     // This path misses the first restore, so that only the permanent identity can match.
     let idle = &mut Mount::prepare_directory(&hosts, &[]);
     increment(idle, &[]);
     lose_cluster(&mut fixture, archive, "1");
+    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[1]]));
+    let cluster = &mut fixture.cluster;
+    cluster.wait_problem(0, "mount_lease", &["since the restore"]);
+    assert_runs(application);
+    wait("the status to notice the application", || {
+        let status = process::run(&["status", "-host", &hosts[0]]).stdout;
+        !status.is_empty() && !String::from_utf8_lossy(&status).contains("since the restore")
+    });
     increment(both, &["a", "default"]);
 
     let arguments = fixture.cluster.arguments(0);
