@@ -116,6 +116,7 @@ pub enum Stop {
     /// The last step ended the transaction that holds the connection without committing it.
     Rollback,
     /// The step of the history with this number now has another result. No new step has run.
+    /// If a retry would fail too, that failure is the only result.
     Conflict(usize),
     /// A trial found that the next step must run under the write lock.
     NeedsLock(Fallback),

@@ -138,12 +138,16 @@ impl Runner {
                 SessionReply::Ran(
                     Progress {
                         stop: Stop::Conflict(number),
+                        mut results,
                         ..
                     },
                     _,
                 ),
                 _,
-            ) => SessionReply::Failed(record_conflict(&replica, open.history.steps().nth(number))),
+            ) => SessionReply::Failed(match results.pop().map(|result| result.outcome) {
+                Some(StepOutcome::Failed(refusal)) => refusal,
+                _ => record_conflict(&replica, open.history.steps().nth(number)),
+            }),
             (SessionReply::Ran(progress, index), ReplayMode::Trial) => {
                 open.open_at_index = open.open_at_index.max(index.unwrap_or(0));
                 self.record_trial(open, &progress, replay.now_us, &replica);

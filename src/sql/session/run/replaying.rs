@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rusqlite::ffi;
+
 use super::{ConnectionKind, Run};
 use crate::failure::{Failure, check_space};
 use crate::session::control::{BeginMode, Boundary};
@@ -61,7 +63,11 @@ impl Run<'_> {
                 Ok(outcome) => outcome,
             };
             if !recorded.matches(&outcome) || !self.is_in_transaction() {
-                self.executor.meter.record_conflict(mark);
+                if is_refusal(&outcome) {
+                    self.record(outcome);
+                } else {
+                    self.executor.meter.record_conflict(mark);
+                }
                 return Ok(Some(Stop::Conflict(number)));
             }
             self.executor.meter.rewind(mark);
@@ -139,6 +145,17 @@ impl Run<'_> {
         }
         Ok(Stop::Finished)
     }
+}
+
+/// Whether a setting, a permission or a limit has failed a step, so that a retry would not help.
+fn is_refusal(outcome: &StepOutcome) -> bool {
+    let StepOutcome::Failed(error) = outcome else {
+        return false;
+    };
+    matches!(
+        error.code.sqlite().map(|code| code & 0xff),
+        Some(ffi::SQLITE_READONLY | ffi::SQLITE_AUTH | ffi::SQLITE_FULL)
+    )
 }
 
 fn begin() -> Step {

@@ -473,11 +473,20 @@ fn blocked_database_serves_only_reads() {
             &pipeline(baton, statements),
         )
     };
+    let [committing, reading, locking] = [(); 3].map(|()| {
+        parse(&stream(
+            &Value::Null,
+            &["BEGIN CONCURRENT", "DELETE FROM t"],
+        ))
+    });
     let begun = parse(&stream(&Value::Null, &["BEGIN", INSERT]));
     assert_eq!(block(true)["block_writes"], true);
     let mut responses = vec![
         stream(&begun["baton"], &["COMMIT", "ROLLBACK"]),
         stream(&Value::Null, &[INSERT]),
+        stream(&committing["baton"], &["COMMIT"]),
+        stream(&reading["baton"], &["SELECT 1"]),
+        stream(&locking["baton"], &["CREATE TABLE more(v)"]),
     ];
     for path in ["/db/execute", "/db/execute?queue", "/db/request"] {
         responses.extend(
