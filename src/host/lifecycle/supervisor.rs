@@ -212,6 +212,7 @@ impl Supervisor {
             report.is_some_and(|report| {
                 !report.has_disk_problem
                     && !nodes.has_slow_disk(name)
+                    && !nodes.is_draining(name)
                     && nodes.leader_priority(name) == nodes.leader_priority(self.nodes.own())
                     && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
             })

@@ -110,6 +110,7 @@ impl NodeList {
                 !self.is_reachable(name),
                 !self.is_healthy(name),
                 self.has_slow_disk(name),
+                self.is_draining(name),
                 Reverse(self.leader_priority(name)),
                 uuid.hash_with(name),
             )

@@ -77,6 +77,30 @@ fn unsteady_or_slow_node_gets_no_leadership() {
 }
 
 #[test]
+fn draining_node_gets_no_leadership() {
+    simulated(|| {
+        let (mut cluster, old) = start(|_| {});
+        let preferred = others(old)[0];
+        // Only a cluster with named databases drains its nodes.
+        crate::named::create(&cluster, "acme");
+        restart_with_priority(&mut cluster, preferred);
+        let (host, name) = (cluster.host(old), cluster.status(preferred).name);
+        let started = Instant::now();
+        let draining = cluster.at(old, move |_| async move {
+            while started.elapsed() < PROMISED {
+                drop(host.databases().admin().drain(&name, Duration::ZERO).await);
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+        });
+        assert_stays(&cluster, old);
+        cluster.join(draining);
+        // The drain lapses, because nobody removes the node.
+        sleep(PROMISED * 2);
+        assert_takes_over(&cluster, preferred);
+    });
+}
+
+#[test]
 fn queue_for_the_lock_does_not_keep_the_leader() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});
