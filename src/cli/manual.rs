@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use client::output;
 use serde_json::{Value, json};
-use wallaby_http::{MANUAL, Page, Topic};
+use wallaby_http::{MANUAL, Page, SearchError, Topic, search_manual};
 
 /// The reason the manual could not be printed.
 #[derive(Debug, thiserror::Error)]
@@ -13,6 +13,9 @@ pub(crate) enum ManualError {
     /// The words name no page, and the search found nothing.
     #[error("nothing in the manual matches `{0}`; `wallaby help` lists the pages")]
     NoMatch(String),
+    /// The search failed.
+    #[error(transparent)]
+    Search(#[from] SearchError),
     /// Writing to stdout failed.
     #[error("cannot print the page: {0}")]
     Output(#[from] io::Error),
@@ -22,7 +25,7 @@ pub(crate) enum ManualError {
 ///
 /// # Errors
 ///
-/// Nothing matches, or stdout cannot be written.
+/// The search fails or finds nothing, or stdout cannot be written.
 pub(crate) fn run(words: &[String]) -> Result<(), ManualError> {
     let (text, json) = look_up(&words.join(" "))?;
     let text = output::select(text.trim_end_matches('\n'), &json);
@@ -56,7 +59,7 @@ fn look_up(query: &str) -> Result<(String, Value), ManualError> {
     }
     let mut entries = Vec::new();
     let mut results = Vec::new();
-    for (topic, excerpt) in Topic::search(query) {
+    for (topic, excerpt) in search_manual(query)? {
         let name = topic.name();
         entries.push(format!("wallaby help {name}\n    {excerpt}"));
         results.push(json!({ "name": name, "title": topic.title, "excerpt": excerpt }));
@@ -123,10 +126,7 @@ mod tests {
     fn other_words_are_searched() {
         let (text, _) = look_up("PODMAN docker").unwrap();
         assert!(text.starts_with("wallaby help install#run-with-"), "{text}");
-        assert!(matches!(
-            look_up("docker xyzzy"),
-            Err(ManualError::NoMatch(_))
-        ));
+        assert!(matches!(look_up("the xyzzy"), Err(ManualError::NoMatch(_))));
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub mod server;
 mod telemetry;
 
 pub use console::manual::{MANUAL, Page, Section};
+pub use console::search::{SearchError, search_manual};
 pub use console::topics::Topic;
 pub use handlers::queue::QueueOptions;
 pub use server::options::HttpOptions;

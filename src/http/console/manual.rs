@@ -1,14 +1,19 @@
 //! The embedded manual (`src/manual`) and its HTML rendering for the console.
 
 use pulldown_cmark::{Alignment, CowStr, Event, Options, Parser, Tag, html};
+use runtime::blocking::blocking;
+use tokio::sync::Mutex;
 
-use crate::console::topics::{self, Topic};
+use crate::console::search::{SearchError, search_manual};
+use crate::console::topics;
 
 /// A group of pages in the manual's index.
 #[derive(Clone, Copy, Debug)]
 pub struct Section {
     /// The heading of the group.
     pub title: &'static str,
+    /// The factor by which a search prefers these pages.
+    pub(crate) weight: f64,
     /// The pages, in reading order.
     pub pages: &'static [Page],
 }
@@ -51,10 +56,12 @@ macro_rules! embed {
 pub const MANUAL: &[Section] = &[
     Section {
         title: "Quick start",
+        weight: 1.3,
         pages: &[embed!("quickstart"), embed!("install")],
     },
     Section {
         title: "Applications",
+        weight: 1.3,
         pages: &[
             embed!("connect"),
             embed!("migrations"),
@@ -72,6 +79,7 @@ pub const MANUAL: &[Section] = &[
     },
     Section {
         title: "Guides",
+        weight: 1.3,
         pages: &[
             embed!("cluster"),
             embed!("kubernetes"),
@@ -89,6 +97,7 @@ pub const MANUAL: &[Section] = &[
     },
     Section {
         title: "Reference",
+        weight: 1.0,
         pages: &[
             embed!("endpoints"),
             embed!("responses"),
@@ -111,6 +120,7 @@ pub const MANUAL: &[Section] = &[
     },
     Section {
         title: "Internals",
+        weight: 0.7,
         pages: &[
             embed!("architecture"),
             embed!("files"),
@@ -129,8 +139,16 @@ pub(crate) fn page(name: &str) -> Option<String> {
 }
 
 /// Renders the results of a search as HTML.
-pub(crate) fn search(query: &str) -> String {
-    let results = Topic::search(query);
+pub(crate) async fn search(query: &str) -> Result<String, SearchError> {
+    // Searches take turns, so that a flood of them occupies only one thread.
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let turn = TURN.lock().await;
+    let words = query.to_owned();
+    let work = move || {
+        let _turn = turn;
+        search_manual(&words)
+    };
+    let results = blocking(work).await?;
     let heading = if results.is_empty() {
         "No results"
     } else {
@@ -146,7 +164,7 @@ pub(crate) fn search(query: &str) -> String {
             escaped(&excerpt)
         ));
     }
-    framed("", query, &lines.join("\n"))
+    Ok(framed("", query, &lines.join("\n")))
 }
 
 /// Escapes text for an element or a quoted attribute. The result contains no `{placeholder}`.

@@ -1,6 +1,5 @@
 //! The manual divided at its headings, for anchors and for the search.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
@@ -8,17 +7,13 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use crate::console::manual::{MANUAL, Page};
 
-/// Each word costs a scan of the manual, so a search ignores any further words.
-const WORDS_MAX: usize = 8;
-const RESULTS_MAX: usize = 20;
-
 static TOPICS: LazyLock<Vec<Topic>> = LazyLock::new(|| {
     let pages = MANUAL.iter().flat_map(|section| section.pages);
     pages.copied().flat_map(split).collect()
 });
 
 /// A heading of the manual and the text below it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Topic {
     /// The heading, without markup.
     pub title: String,
@@ -27,8 +22,8 @@ pub struct Topic {
     pub(crate) page: Page,
     /// The anchor that GitHub gives the heading.
     pub(crate) anchor: String,
-    /// The source up to the next heading of any level, in lower case.
-    searched: String,
+    /// The source up to the next heading of any level.
+    own_text: &'static str,
 }
 
 impl Topic {
@@ -44,35 +39,9 @@ impl Topic {
         format!("{}#{}", self.page.name, self.anchor)
     }
 
-    /// Returns the topics that contain all words of `query`, each with its best line. Matches in
-    /// the heading rank first, then frequent ones. Case is ignored.
-    #[must_use]
-    pub fn search(query: &str) -> Vec<(&'static Self, String)> {
-        let query = query.to_ascii_lowercase();
-        let words: Vec<&str> = query.split_whitespace().take(WORDS_MAX).collect();
-        if words.is_empty() {
-            return Vec::new();
-        }
-        let matched = |text: &str| {
-            let text = text.to_ascii_lowercase();
-            words.iter().filter(|word| text.contains(**word)).count()
-        };
-        let mut found: Vec<&'static Self> = TOPICS.iter().collect();
-        found.retain(|topic| words.iter().all(|word| topic.searched.contains(*word)));
-        found.sort_by_cached_key(|topic| {
-            let counts = words
-                .iter()
-                .map(|word| topic.searched.matches(*word).count());
-            Reverse((matched(&topic.title), counts.min()))
-        });
-        let mut results = Vec::new();
-        for topic in found.into_iter().take(RESULTS_MAX) {
-            let text = plain(topic.text);
-            let lines = text.lines().skip(1).filter(|line| !line.is_empty());
-            let best = lines.min_by_key(|line| Reverse(matched(line)));
-            results.push((topic, best.unwrap_or_default().trim().to_owned()));
-        }
-        results
+    /// The text between this heading and the next one, without markup.
+    pub(crate) fn body(&self) -> String {
+        plain(self.own_text.split_once('\n').unwrap_or_default().1)
     }
 }
 
@@ -128,7 +97,7 @@ pub(crate) fn split(page: Page) -> Vec<Topic> {
             text: &page.text[*start..end],
             page,
             anchor,
-            searched: page.text[*start..next].to_ascii_lowercase(),
+            own_text: &page.text[*start..next],
         });
     }
     topics

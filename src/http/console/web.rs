@@ -18,7 +18,11 @@ pub(crate) fn root(method: &Method) -> Response<Body> {
 }
 
 /// Handles `/console` and the files and manual pages below it.
-pub(crate) fn console(path: &str, parameters: &Parameters, method: &Method) -> Response<Body> {
+pub(crate) async fn console(
+    path: &str,
+    parameters: &Parameters,
+    method: &Method,
+) -> Response<Body> {
     let Some(name) = path.strip_prefix("/console/") else {
         return if path == "/console" {
             redirect(StatusCode::MOVED_PERMANENTLY, method)
@@ -27,8 +31,16 @@ pub(crate) fn console(path: &str, parameters: &Parameters, method: &Method) -> R
         };
     };
     let (content_type, content) = if let Some(page) = name.strip_prefix("manual/") {
-        let results = parameters.text("search").map(manual::search);
-        (HTML, results.or_else(|| manual::page(page)).map(body::full))
+        let html = match parameters.text("search") {
+            Some(query) => manual::search(query).await.map(Some),
+            None => Ok(manual::page(page)),
+        };
+        match html {
+            Ok(html) => (HTML, html.map(body::full)),
+            Err(error) => {
+                return respond::text(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
+            }
+        }
     } else {
         let file = FILES.iter().find(|file| file.name == name);
         let content_type = file.map_or("", |file| file.content_type);

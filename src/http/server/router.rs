@@ -547,7 +547,7 @@ async fn dispatch_other(
         Endpoint::Console if routed.path == user::PATH => {
             user::handle(server, parameters, &routed.client, &request)
         }
-        Endpoint::Console => web::console(&routed.path, parameters, request.method()),
+        Endpoint::Console => web::console(&routed.path, parameters, request.method()).await,
         Endpoint::Databases => {
             databases::handle(
                 server,

@@ -157,6 +157,28 @@ fn manual_search_links_results_and_escapes_the_query() {
     assert!(get("/console/manual/?search=%22%7Btext%7D").contains("value=\"&quot;&#123;text}\""));
     let hostile = get("/console/manual/?search=%3Cxyzzy%3E");
     assert!(hostile.contains("No results for <q>&lt;xyzzy"), "{hostile}");
+
+    let search = |query: &str| {
+        let path = format!("/console/manual/?search={query}");
+        text(request(&cluster, "GET", &path))
+    };
+    for (query, page) in [
+        ("database+is+locked", "mount#"),
+        ("how+do+I+back+up", "backup#"),
+        ("connection+string", "connect#"),
+        ("reset+password", "security#"),
+        ("removing+nodes", "cluster#"),
+        ("podm", "install#"),
+    ] {
+        let found = search(query);
+        let (_, first) = found.split_once("<h3><a href=\"").unwrap();
+        assert!(first.starts_with(page), "{query}: {first}");
+    }
+    let long = "node+".repeat(1000);
+    for query in ["-cluster-exists", "%22NOT+(a:*%00+NEAR", long.as_str()] {
+        assert!(search(query).contains("<h1>Results"), "{query}");
+    }
+    assert!(search("%22+-").contains("<h1>No results"));
 }
 
 /// Opens a console page and waits for its scripts to run. Returns `None` without Chromium.
