@@ -15,6 +15,14 @@ use super::transaction::State;
 use super::{input, schema};
 use crate::error::{ClientError, ShellError};
 
+const HELP: &str = "\
+This is Wallaby's SQL shell. End each SQL statement with a semicolon.
+  .tables   lists the tables
+  .schema   shows their definitions
+  .help     lists all commands
+  .quit     exits
+Outside the shell, `wallaby help WORDS` searches the manual.";
+
 /// Reads and runs input until the user exits.
 ///
 /// # Errors
@@ -47,6 +55,15 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
         match editor.readline(prompt(session, &script)) {
             Ok(line) => {
                 is_exit_pending = false;
+                let word = line.trim().trim_end_matches(';');
+                if word.eq_ignore_ascii_case("help") {
+                    if !script.has_partial_statement() {
+                        session.hint(HELP);
+                        continue;
+                    }
+                    // Inside a statement, the word may be a name or a part of a string.
+                    session.hint("For help, discard the statement with Ctrl-C and enter .help");
+                }
                 typed.push_str(if typed.is_empty() { "" } else { "\n" });
                 typed.push_str(&line);
                 session.reset_abort();

@@ -509,6 +509,14 @@ impl Session {
             let total = self.changes;
             let text = format!("changes: {changes}   total_changes: {total}\n");
             self.output.write(&text)?;
+        } else if !self.is_script()
+            && let Some(effect) = statement::effect(text)
+        {
+            // With RETURNING, a result of `/db/request` has the rows instead of their number.
+            let returned = result["values"].as_array().map_or(0, Vec::len);
+            let count = changes.max(returned as u64);
+            let noun = if count == 1 { "row" } else { "rows" };
+            note(format!("{count} {noun} {effect}"));
         }
         Ok(())
     }

@@ -81,6 +81,29 @@ pub(super) fn has_verb(statement: &str, verbs: &[&str]) -> bool {
     first.is_some_and(|token| is_any_of(token, verbs))
 }
 
+/// Returns what an INSERT, UPDATE or DELETE does to rows, as in "2 rows deleted".
+pub(super) fn effect(statement: &str) -> Option<&'static str> {
+    const EFFECTS: [(&str, &str); 4] = [
+        // An upsert may update its rows instead of inserting them.
+        ("INSERT", "written"),
+        ("REPLACE", "written"),
+        ("UPDATE", "updated"),
+        ("DELETE", "deleted"),
+    ];
+    let effect_of = |token: Token<'_>| {
+        let found = EFFECTS.into_iter().find(|(verb, _)| token.is_word(verb));
+        found.map(|(_, effect)| effect)
+    };
+    if !has_verb(statement, &["WITH"]) {
+        return effect_of(tokens(statement).next()?);
+    }
+    // The verb follows the parenthesis that closes the last common table expression.
+    let pairs = tokens(statement).zip(tokens(statement).skip(1));
+    pairs
+        .filter(|(previous, _)| *previous == Token::Symbol(b')'))
+        .find_map(|(_, token)| effect_of(token))
+}
+
 /// Returns whether a statement creates an object without running a query.
 pub(super) fn only_defines(statement: &str) -> bool {
     has_verb(statement, &["CREATE"]) && !tokens(statement).any(|token| token.is_word("SELECT"))

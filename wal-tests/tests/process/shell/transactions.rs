@@ -139,9 +139,21 @@ fn prompt_shows_open_and_aborted_transactions() {
     let (idle, open, aborted) = ("wallaby> ", "wallaby*> ", "wallaby!> ");
     let mut cluster = cluster(1, &["-transaction-idle-timeout=200ms"]);
     let terminal = &mut Terminal::shell(cluster.address(0), "");
+    for (line, shown) in [
+        ("help", "lists all commands"),
+        ("INSERT INTO t VALUES(8), (9);", "2 rows written"),
+        ("UPDATE t SET a = -a RETURNING a;", "2 rows updated"),
+        ("WITH n(i) AS (SELECT 1) DELETE FROM t;", "2 rows deleted"),
+        ("DELETE FROM t;", "0 rows deleted"),
+    ] {
+        assert_contains(&terminal.enter(line, idle), shown);
+    }
+    let script = run(&["shell", "-host", cluster.address(0), "DELETE FROM t"]);
+    assert!(script.stdout.is_empty() && script.stderr.is_empty());
     terminal.enter("SAVEPOINT s;", open);
-    terminal.enter("INSERT INTO t", "...> ");
-    terminal.enter("VALUES(1);", open);
+    terminal.enter("INSERT INTO t AS", "...> ");
+    assert_contains(&terminal.enter("help", "...> "), "Ctrl-C");
+    assert_contains(&terminal.enter("VALUES(1);", open), "1 row written");
     assert_contains(&terminal.enter("SELECT 1 FRM t;", open), "error here");
     assert_contains(&terminal.enter(".backup any.db", open), "cannot run inside");
     assert_eq!(succeed(&cluster, "SELECT count(*) FROM t;"), "0");
