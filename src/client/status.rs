@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::escape::escape_line;
-use crate::output::report;
+use crate::output::{note, report};
 use crate::switch::switch;
 use crate::table::table;
 
@@ -52,14 +52,40 @@ pub struct StatusFlags {
 /// In the latter cases the status is still printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
+    let status = poll(&cluster, flags)?;
+    let mut json = json!({
+        "changes": status.changes,
+        "members": status.members,
+        "mounts": status.mounts,
+        "sizes": status.sizes,
+    });
+    for (key, value) in status.health.as_object().into_iter().flatten() {
+        json[key] = value.clone();
+    }
+    if status.databases["total"].is_u64() {
+        json["databases"] = status.databases.clone();
+    }
+    let stop = status.node_to_stop(flags);
+    let verdict = status.outcome(flags);
+    match (stop, &verdict) {
+        (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
+        (Some(node), _) => report(status.render_stop(node), &json),
+        (None, _) => report(status.render(), &json),
+    }
+    verdict
+}
+
+/// Fetches the status until there is no reason or no time left to wait.
+fn poll(cluster: &Cluster, flags: &StatusFlags) -> Result<Status, ClientError> {
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
     // followers would rarely match its current index.
     let mut target = None;
     let hosts = flags.cluster.host.len();
     let started = Instant::now();
-    let status = loop {
+    let mut progress = Progress::default();
+    loop {
         let asked_at = Instant::now();
-        let status = Status::fetch(&cluster);
+        let status = Status::fetch(cluster);
         let limit = flags.wait_seconds.map(Duration::from_secs);
         let may_wait = limit.map_or(flags.wait, |limit| started.elapsed() < limit);
         let waits = match &status {
@@ -83,31 +109,36 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
             Err(_) => may_wait,
         };
         if !waits {
-            break status?;
+            return status;
+        }
+        if may_wait {
+            let message = match &status {
+                Ok(status) => status.waiting_for(flags, target),
+                Err(error) => format!("a response: {error}"),
+            };
+            progress.show(message, started.elapsed());
         }
         // A cluster that takes long to assess needs its time for recovering.
         thread::sleep((asked_at.elapsed() * 4).clamp(POLL_INTERVAL, POLL_INTERVAL * 5));
-    };
-    let mut json = json!({
-        "changes": status.changes,
-        "members": status.members,
-        "mounts": status.mounts,
-        "sizes": status.sizes,
-    });
-    for (key, value) in status.health.as_object().into_iter().flatten() {
-        json[key] = value.clone();
     }
-    if status.databases["total"].is_u64() {
-        json["databases"] = status.databases.clone();
+}
+
+/// Says on stderr what `-wait` is waiting for, when that changes. A short wait is silent.
+#[derive(Default)]
+struct Progress {
+    shown: String,
+    quiet_until: Duration,
+}
+
+impl Progress {
+    fn show(&mut self, message: String, waited: Duration) {
+        if waited >= self.quiet_until.max(NOTE_DELAY) && message != self.shown {
+            note(format!("Waiting for {}", escape_line(&message)));
+            self.shown = message;
+            // A reason may contain a number that keeps changing, so the pauses grow.
+            self.quiet_until = waited + waited.min(NOTE_PAUSE_MAX);
+        }
     }
-    let stop = status.node_to_stop(flags);
-    let verdict = status.outcome(flags);
-    match (stop, &verdict) {
-        (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
-        (Some(node), _) => report(status.render_stop(node), &json),
-        (None, _) => report(status.render(), &json),
-    }
-    verdict
 }
 
 /// What the node has concluded. The client prints this, and judges nothing itself.
@@ -264,8 +295,43 @@ impl Status {
 
     fn has_caught_up(&self, target: &mut Option<u64>) -> bool {
         *target = target.or_else(|| self.leader().and_then(index));
-        let is_current = |member: &Value| member["reachable"] == true && index(member) >= *target;
-        target.is_some() && self.members.iter().all(is_current)
+        target.is_some() && self.lagging(*target).is_none()
+    }
+
+    /// A member that is not known to have reached the index `target`.
+    fn lagging(&self, target: Option<u64>) -> Option<&Value> {
+        let mut members = self.members.iter();
+        members.find(|member| member["reachable"] != true || index(member) < target)
+    }
+
+    /// Completes the sentence "Waiting for".
+    fn waiting_for(&self, flags: &StatusFlags, target: Option<u64>) -> String {
+        let health = &self.health;
+        if self.leader().is_none() {
+            return "a leader".to_owned();
+        }
+        if self.outcome(flags).is_ok() {
+            return match self.lagging(target) {
+                Some(member) => format!("{} to catch up", node_name("node", &text(&member["id"]))),
+                None => "the other nodes of -host to join".to_owned(),
+            };
+        }
+        if let Some(node) = self.node_to_stop(flags)
+            && self.check_stop(node).is_err()
+            && let Some(reason) = health["stop"][node]["reason"].as_str()
+        {
+            return format!("{} to be safe to stop: {reason}", node_name("node", node));
+        }
+        for name in ["available", "redundant", "recoverable"] {
+            if matches!(health["promises"][name].as_str(), Some("no" | "unknown")) {
+                let reason = text(&health["reasons"][name]);
+                return format!("the cluster to be {name}: {reason}");
+            }
+        }
+        match health["problems"].get(0).or(health["pending"].get(0)) {
+            Some(finding) => format!("the check {}", subject(finding)),
+            None => "the health checks".to_owned(),
+        }
     }
 
     /// The three promises, the limits of the assessment, and the problems.
@@ -632,6 +698,10 @@ const NAMES_MAX: usize = 200;
 const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long the node waits for each member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `-wait` is silent at first.
+const NOTE_DELAY: Duration = Duration::from_secs(1);
+/// The longest time for which `-wait` withholds a new reason.
+const NOTE_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The shortest polling interval of `-wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

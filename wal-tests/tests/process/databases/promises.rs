@@ -201,7 +201,9 @@ fn tenant_causes_only_advice_and_cannot_forge_a_remedy() {
 
     cluster.wait_problem(0, "dangling_keys", &["acme"]);
     // This outlasts the time after which the downloads and the migration were reported.
-    assert_status(&cluster, &["-strict", "-wait-seconds=8"], 1, &[]);
+    let waited = assert_status(&cluster, &["-strict", "-wait-seconds=8", "-json"], 1, &[]);
+    let notes = waited.matches("\n{\"note\":\"Waiting for ").count();
+    assert!((1..=4).contains(&notes), "{waited}");
     let printed = assert_status(&cluster, &[], 0, &["dangling_keys", "advice"]);
     assert!(
         !printed.contains('\u{1b}') && !printed.contains("\n  Remedy: wipe"),
