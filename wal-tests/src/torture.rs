@@ -229,6 +229,7 @@ fn run_checkers(
         set_reads,
         queue: checker::check(queued, &rows),
         queued: queued.attempts.len(),
+        history: operations,
     }
 }
 

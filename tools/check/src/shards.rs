@@ -46,7 +46,7 @@ impl Shard {
     pub fn build(&self) -> Build {
         match self.fuzz_target() {
             Some(_) => Build::Instrumented,
-            None if self.name == MUTANTS || self.name == NEW_SEEDS => Build::Test,
+            None if [MUTANTS, NEW_SEEDS, PORCUPINE].contains(&self.name.as_str()) => Build::Test,
             None => Build::Soak,
         }
     }
@@ -152,7 +152,7 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The groups of the soak. They are sized to take about an hour on two slow cores.
-const SOAK: [&str; 12] = [
+const SOAK: [&str; 13] = [
     "drill",
     "torture",
     "mount-torture",
@@ -165,11 +165,14 @@ const SOAK: [&str; 12] = [
     "fuzz",
     MUTANTS,
     NEW_SEEDS,
+    PORCUPINE,
 ];
 /// The shard that runs `cargo test-mutants`.
 pub const MUTANTS: &str = "mutants";
 /// The shard that repeats the suites of `cargo test`, which otherwise have fixed seeds.
 const NEW_SEEDS: &str = "new-seeds";
+/// The shard in which Porcupine must detect an injected bug.
+const PORCUPINE: &str = "porcupine";
 
 /// Tests that run only nightly or when selected by name. They take minutes, most of them to install
 /// clients, applications or an S3 server. The clients for three other languages are tested in every
@@ -195,6 +198,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly mount_torture::four_programs",
     "nightly openapi::",
     "nightly orms::",
+    "nightly porcupine::",
     "process clients::rust_client_works",
 ];
 
@@ -213,7 +217,7 @@ const GROUPS: &[Group] = &[
         parts: 2,
         minutes: 9,
         tests: &["nightly torture::"],
-        sizes: "WAL_EVENTS=450 WAL_SECONDS=240",
+        sizes: "WAL_EVENTS=450 WAL_SECONDS=240 WAL_PORCUPINE=1",
     },
     Group {
         name: "mount-torture",
@@ -490,6 +494,13 @@ const GROUPS: &[Group] = &[
         tests: &["cluster ", "crashes ", "inspect ", "layers "],
         // Without a size, these tests keep seeds that are known to reach their rare cases.
         sizes: "WAL_SEEDS=30 WAL_CHANGES=10000",
+    },
+    Group {
+        name: PORCUPINE,
+        parts: 1,
+        minutes: 1,
+        tests: &["nightly porcupine::"],
+        sizes: "",
     },
     Group {
         name: MUTANTS,

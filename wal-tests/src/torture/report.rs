@@ -13,7 +13,7 @@ use super::sampler::NodeTotals;
 use super::tenants::TenantVerdict;
 use crate::checker::{self, append, register, set, transactions, witness};
 use crate::consumers::Checked;
-use crate::history::CommitStatus;
+use crate::history::{CommitStatus, Operation};
 use crate::network::Counts;
 use crate::transactions::Summary;
 
@@ -71,6 +71,8 @@ pub struct Verdicts {
     pub queue: Vec<checker::Violation>,
     /// The number of queued writes.
     pub queued: usize,
+    /// The operations that were checked, including the final reads.
+    pub history: Vec<Operation>,
 }
 
 impl Verdicts {

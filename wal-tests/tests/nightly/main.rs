@@ -25,6 +25,7 @@ mod mount_torture;
 mod mounted_applications;
 mod openapi;
 mod orms;
+mod porcupine;
 mod power_cuts;
 mod sql_logic;
 mod torture;

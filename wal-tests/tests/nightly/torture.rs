@@ -2,13 +2,15 @@
 //! archive and all checkers. For other schedules, use the `torture` binary in `tools`.
 //!
 //! `WAL_SECONDS=n` sets the minimum duration of fault injection, and `WAL_EVENTS=n` the minimum
-//! number of faults.
+//! number of faults. `WAL_PORCUPINE=1` adds a check by Porcupine, which needs Go and its registry.
 
 use std::time::Duration;
 
 use wal_tests::seed::seed;
 use wal_tests::torture::{self, Fault, Plan, Schedule};
 use wal_tests::workload::CommitStatus;
+
+use crate::porcupine;
 
 pub(crate) fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
@@ -32,6 +34,7 @@ fn invariants_hold_under_all_faults() {
     println!("{report}");
     report.count("Torture");
     assert_eq!(report.violations(), [""; 0]);
+    porcupine::assert_linearizable(&report);
     assert_eq!(report.verdicts.registers.undecided, [0; 0]);
     assert!(report.faults.total() >= plan.events_min);
     // Guard against a vacuous run.
@@ -80,5 +83,6 @@ fn writes_continue_while_disks_stall() {
     println!("{report}");
     report.count("Torture with stalled disks");
     assert_eq!(report.violations(), [""; 0]);
+    porcupine::assert_linearizable(&report);
     assert!(report.requests(CommitStatus::Acknowledged) >= 50);
 }
