@@ -71,6 +71,8 @@ pub const MANUAL: &[Section] = &[
             embed!("drizzle"),
             embed!("gorm"),
             embed!("sqlalchemy"),
+            embed!("django"),
+            embed!("jdbc"),
             embed!("tenants"),
             embed!("mount"),
             embed!("changes"),

@@ -1,4 +1,4 @@
-//! Django and PocketBase on two mounts, set up by the commands of `wallaby help mount`.
+//! Django, JDBC and PocketBase on two mounts, set up by the commands of their guides.
 //!
 //! `WAL_FAILOVERS` sets the number of PocketBase's failovers, which is 20 by default.
 
@@ -39,21 +39,18 @@ fn django_guide_works() {
     site.run(0, "django-admin startproject mysite .");
     copy(&site.project(0), &site.project(1));
     site.run(0, "python manage.py migrate auth");
-    site.follow("Run Django on two hosts");
+    site.follow("django", "Run Django on two hosts");
     let balancer = site.start_balancer();
     for address in [&site.addresses[0], &site.addresses[1], balancer.address()] {
         wait_for_page(address, "/admin/login/");
     }
 
-    let append = "python manage.py shell -c 'from django.db.transaction import atomic
-for _ in range(100):
-    with atomic(): user = User.objects.get(); user.last_name += \"x\"; user.save()'";
-    thread::scope(|scope| {
-        scope.spawn(|| site.run(0, append));
-        site.run(1, append);
-    });
-    let names = site.final_values("SELECT last_name FROM auth_user");
-    assert_eq!(names, ["x".repeat(200)]);
+    let program = "python manage.py shell -c 'from django.db.transaction import atomic
+from uuid import uuid4
+for _ in range(200):
+    with atomic(): user = User.objects.create(username=uuid4(), last_name=User.objects.count())
+    print(\"ticket\", user.last_name, flush=True)'";
+    site.issue_tickets(program, "SELECT last_name FROM auth_user WHERE id > 1");
     for server in &mut site.servers {
         server.signal(Signal::TERM);
         server.wait(Duration::from_secs(60));
@@ -61,11 +58,26 @@ for _ in range(100):
 }
 
 #[test]
+fn jdbc_guide_works() {
+    let setup = Setup::new("jdbc");
+    if !Mount::is_available() || !setup.has(&[&["mvn", "--version"], &["javac", "--version"]]) {
+        return;
+    }
+    let programs = setup.path("");
+    let mut site = Site::new(setup, &programs);
+    site.follow("jdbc", "Run a transaction on two hosts");
+    site.issue_tickets(
+        "java -cp 'lib/*' Tickets.java 200",
+        "SELECT CAST(number AS TEXT) FROM tickets WHERE rowid > 2",
+    );
+}
+
+#[test]
 fn pocketbase_keeps_acknowledged_records() {
     let Some(mut site) = install_pocketbase() else {
         return;
     };
-    site.follow("Run PocketBase with a standby");
+    site.follow("mount", "Run PocketBase with a standby");
     let balancer = site.start_balancer();
     let failovers = std::env::var("WAL_FAILOVERS").map_or(20, |it| it.parse().unwrap());
     let acknowledged: Vec<String> = thread::scope(|scope| {
@@ -237,9 +249,9 @@ impl Site {
             .run(command(&["sh", "-ec", &self.script(host, line)]))
     }
 
-    /// The code blocks of a section of the guide, each starting with its language.
-    fn blocks(&self, title: &str) -> Vec<String> {
-        let mut sections = Page::find("mount").unwrap().text.split("\n## ");
+    /// The code blocks of a section of a guide, each starting with its language.
+    fn blocks(&self, page: &str, title: &str) -> Vec<String> {
+        let mut sections = Page::find(page).unwrap().text.split("\n## ");
         let section = sections.find(|it| it.starts_with(title)).unwrap();
         let section = section.replace("app1:8000", &self.addresses[0]);
         let section = section.replace("app2:8000", &self.addresses[1]);
@@ -247,13 +259,14 @@ impl Site {
         blocks.map(str::to_owned).collect()
     }
 
-    /// Runs the commands of a section, and appends each Python block to the file that it names.
-    fn follow(&mut self, title: &str) {
-        for block in self.blocks(title) {
-            if let Some(rest) = block.strip_prefix("python\n# ") {
+    /// Runs the commands of a section, and appends each source block to the file that it names.
+    fn follow(&mut self, page: &str, title: &str) {
+        for block in self.blocks(page, title) {
+            let python = block.strip_prefix("python\n# ");
+            if let Some(rest) = python.or_else(|| block.strip_prefix("java\n// ")) {
                 let (name, text) = rest.split_once('\n').unwrap();
                 for file in [0, 1].map(|host| self.project(host).join(name)) {
-                    fs::write(&file, fs::read_to_string(&file).unwrap() + text).unwrap();
+                    fs::write(&file, fs::read_to_string(&file).unwrap_or_default() + text).unwrap();
                 }
             }
             for step in block.split("\napp").skip(1) {
@@ -287,11 +300,44 @@ impl Site {
     }
 
     fn start_balancer(&mut self) -> Nginx {
-        let block = self.blocks("Add a load balancer").remove(0);
+        let block = self.blocks("mount", "Add a load balancer").remove(0);
         let config = block.strip_prefix("nginx").unwrap();
         Nginx::start_with(&mut self.cluster, |address| {
             config.replace("listen 80", &format!("listen {address}"))
         })
+    }
+
+    /// Runs `program` on both hosts while the leader is killed. Each of its transactions reads the
+    /// last number and stores the next, which it prints as `ticket NUMBER` and `sql` selects.
+    fn issue_tickets(&mut self, program: &str, sql: &str) {
+        let scripts = [0, 1].map(|host| self.script(host, program));
+        let leader = self.cluster.wait_leader();
+        let setup = &self.setup;
+        let outputs = thread::scope(|scope| {
+            // The failover may reject one commit, which ends the program.
+            let scripts = scripts.map(|script| format!("({script}) || ({script})"));
+            let hosts = scripts
+                .map(|script| scope.spawn(move || setup.run(command(&["sh", "-c", &script]))));
+            let database = self.mounts[0].connect();
+            let twentieth = format!("{sql} LIMIT 1 OFFSET 19");
+            wait("the first tickets", || {
+                database.query_row(&twentieth, [], |_| Ok(())).is_ok()
+            });
+            self.cluster.kill(leader);
+            hosts.map(|host| host.join().unwrap())
+        });
+        self.cluster.start_node(leader);
+        self.cluster.wait_all_ready();
+        let lines = outputs.iter().flat_map(|output| output.lines());
+        let mut printed: Vec<&str> = lines
+            .filter_map(|line| line.strip_prefix("ticket "))
+            .collect();
+        let mut stored = self.final_values(sql);
+        printed.sort_unstable();
+        stored.sort_unstable();
+        assert_eq!(stored, printed);
+        stored.dedup();
+        assert_eq!(stored.len(), printed.len(), "a ticket was issued twice");
     }
 
     /// Checks that the nodes and the mounts have the same intact database, and queries one column.
