@@ -139,6 +139,7 @@ const FILES: &[File] = &[
     script("confirm.js", include_str!("assets/confirm.js")),
     script("recovery.js", include_str!("assets/recovery.js")),
     script("result.js", include_str!("assets/result.js")),
+    script("row.js", include_str!("assets/row.js")),
     script("running.js", include_str!("assets/running.js")),
     script("schema.js", include_str!("assets/schema.js")),
     script("statements.js", include_str!("assets/statements.js")),
@@ -146,6 +147,7 @@ const FILES: &[File] = &[
     script("status.js", include_str!("assets/status.js")),
     script("transfer.js", include_str!("assets/transfer.js")),
     script("units.js", include_str!("assets/units.js")),
+    script("values.js", include_str!("assets/values.js")),
 ];
 
 const fn script(name: &'static str, content: &'static str) -> File {

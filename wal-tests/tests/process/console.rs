@@ -4,6 +4,7 @@
 pub(crate) mod browser;
 pub(crate) mod overview;
 mod query;
+mod rows;
 
 use std::collections::BTreeSet;
 

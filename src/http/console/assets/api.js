@@ -28,7 +28,7 @@ export async function get(path, signal = AbortSignal.timeout(TIMEOUT_MS)) {
 }
 
 export function post(path, body, options = {}) {
-  const headers = { "Content-Type": options.type || "application/json" };
+  const headers = { "Content-Type": options.type || "application/json", ...options.headers };
   return send("POST", path, { headers, body, signal: options.signal });
 }
 
@@ -109,12 +109,12 @@ export function address(path) {
   return Object.assign(new URL(base + path, document.baseURI), { username: "", password: "" }).href;
 }
 
-// Runs statements on `db/query` or `db/request`. Returns one result per executed statement.
-export async function run(endpoint, statements, parameters, signal) {
+// Runs statements on an endpoint such as `db/query`. Returns one result per statement.
+export async function run(endpoint, statements, parameters, signal, headers) {
   const query = new URLSearchParams({ ...parameters, timings: "" });
   const body = JSON.stringify(statements);
-  const response = parse(await post(`${endpoint}?${query}`, body, { signal }));
-  if (response.error) throw new Error(response.error);
+  const response = parse(await post(`${endpoint}?${query}`, body, { signal, headers }));
+  if (response.error) throw Object.assign(new Error(response.error), { status: 200 });
   return response.results;
 }
 

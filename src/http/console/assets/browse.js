@@ -1,15 +1,20 @@
 // The rows of a table or view. SQLite filters, sorts and pages them and cuts long values, so the
 // size of a response does not depend on the size of the table.
 
+import { may } from "./access.js";
 import { read } from "./api.js";
 import * as editor from "./editor.js";
 import { button, element, failure, fill, find, visible } from "./elements.js";
 import { grid, pager } from "./grid.js";
+import * as outline from "./outline.js";
+import * as rowEditor from "./row.js";
 import { identifier } from "./statements.js";
 import { count } from "./units.js";
+import * as values from "./values.js";
 
 const PAGE_ROWS = 100;
 const PREVIEW_BYTES = 512;
+const KEY_BYTES_MAX = 4096;
 const VALUE_BYTES_MAX = 8 * 1024 * 1024;
 // Without an index, sorting and filtering scan the whole table. Counting always does.
 const PAGE_TIMEOUT_MS = 10_000;
@@ -19,14 +24,18 @@ const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?$/;
 const form = find("rows-filter");
 const pages = pager(PAGE_ROWS, (offset) => load({ offset }));
 // The object and its columns, with `where`, `sort`, `offset` and, once counted, `total`.
+// After its previews, each row has the columns `exact`: the `key`, and then the foreign keys.
 let view = null;
 let requests = new AbortController();
 
 export function prepare() {
-  find("rows-count").after(pages.node);
+  find("rows-message").after(pages.node);
+  rowEditor.prepare();
+  find("rows-add").addEventListener("click", () => edit(null));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    load({ where: condition(Object.fromEntries(new FormData(form))), offset: 0, total: undefined });
+    const where = condition(Object.fromEntries(new FormData(form)));
+    load({ where, match: "", offset: 0, total: undefined });
   });
   find("rows-edit").addEventListener("click", () => {
     const sql = select("*", view, PAGE_ROWS);
@@ -35,18 +44,31 @@ export function prepare() {
   });
 }
 
-// `all` is the result of `catalog.COLUMNS`.
-export function show(name, all) {
+// `table.columns` is the result of `catalog.COLUMNS`. `pairs` has the columns and values to match.
+export function show(table, pairs) {
   // As `SELECT *` does, omit the hidden columns of a virtual table.
-  const shown = all.filter(([, , , , , hidden]) => hidden !== 1);
+  const shown = table.columns.filter(([, , , , , hidden]) => hidden !== 1);
   const columns = shown.map(([column]) => column);
   form.reset();
   fill(form.elements.column, new Option("Any column", ""),
     ...columns.map((column, at) => new Option(visible(column), at)));
   fill(find("rows-grid"));
   pages.show(0, 0, false);
-  view = { name, columns, types: shown.map(([, type]) => type.toLowerCase()), where: "" };
-  return load({ offset: 0 });
+  const types = shown.map(([, type]) => type.toLowerCase());
+  const key = may("execute") ? rowEditor.keyOf(table) : [];
+  const exact = [...new Set([...key, ...table.references.flatMap(({ from }) => from)])];
+  find("rows-add").hidden = !key.length;
+  view = { table, name: table.name, columns, types, key, exact, where: "" };
+  const match = pairs.map(([column, value]) => values.equals(String(column), value)).join(" AND ");
+  return load({ offset: 0, match, where: match && `\nWHERE ${match}` });
+}
+
+function edit(key) {
+  rowEditor.open(view.table, key, async (message) => {
+    // This node may not have applied the change yet.
+    await load({ total: undefined }, "weak");
+    fill(find("rows-message"), message);
+  });
 }
 
 // Cancels the queries that are still running.
@@ -99,21 +121,23 @@ function decode(value) {
 
 const previews = ({ columns }) => columns.map((column) => encoded(column, PREVIEW_BYTES));
 
-function query(sql, timeout = `${PAGE_TIMEOUT_MS}ms`) {
-  return read([sql], { db_timeout: timeout, timeout: "1h" }, requests.signal);
+function query(sql, level, timeout = `${PAGE_TIMEOUT_MS}ms`) {
+  return read([sql], { level, db_timeout: timeout, timeout: "1h" }, requests.signal);
 }
 
 // Shows the rows of a changed view. If that fails, the previous view and its rows stay.
-async function load(changes) {
+async function load(changes, level = "none") {
   stop();
+  fill(find("rows-message"));
   const started = performance.now();
   const next = { ...view, ...changes };
   fill(find("rows-count"), "Loading ...");
   try {
+    const exact = next.exact.map((column) => values.expression(column, KEY_BYTES_MAX));
     // The extra row tells whether there is another page.
-    const found = await query(select(previews(next), next, PAGE_ROWS + 1));
+    const found = await query(select([...previews(next), ...exact], next, PAGE_ROWS + 1), level);
     const [rows, hasMore] = [found.slice(0, PAGE_ROWS), found.length > PAGE_ROWS];
-    view = next;
+    view = { ...next, level };
     if (!hasMore) view.total = rows.length ? view.offset + rows.length : undefined;
     render(rows);
     const showPages = () => pages.show(view.offset, rows.length, hasMore, view.total);
@@ -128,9 +152,20 @@ async function load(changes) {
 }
 
 function render(rows) {
-  const table = grid(view, rows.map((row) => row.map(decode)),
-    (at, column) => fetchValue(rows[at], view.offset + at, column));
-  const heads = table.querySelectorAll("th");
+  const { columns, exact, key, match } = view;
+  const shown = rows.map((row) => row.slice(0, columns.length));
+  const valuesOf = (at, names) =>
+    names.map((name) => values.parse(rows[at][columns.length + exact.indexOf(name)]));
+  const table = grid(view, shown.map((row) => row.map(decode)),
+    (at, column) => fetchValue(shown[at], view.offset + at, column),
+    key.length ? (at) => edit(valuesOf(at, key)) : null);
+  const lines = [...table.querySelector("tbody").rows];
+  for (const reference of view.table.references) {
+    lines.forEach((line, at) => addLinks(line, reference, valuesOf(at, reference.from)));
+  }
+  fill(find("rows-match"), element("code", match), " ", outline.link(view.name, "Show all"));
+  find("rows-match").hidden = !match;
+  const heads = table.querySelectorAll("th:not(.edit)");
   heads.forEach((head, at) => {
     const current = view.sort?.at === at && view.sort.direction;
     if (current) head.setAttribute("aria-sort", current === "ASC" ? "ascending" : "descending");
@@ -138,16 +173,31 @@ function render(rows) {
     head.append(button([...head.childNodes], () => load({ sort, offset: 0 })));
   });
   const focused = document.activeElement.closest("#rows-grid th")?.cellIndex;
-  const left = find("rows-grid").firstChild?.scrollLeft ?? 0;
+  const cell = document.activeElement.closest("#rows-grid td");
+  const { scrollLeft = 0, scrollTop = 0 } = find("rows-grid").firstChild ?? {};
   fill(find("rows-grid"), table);
-  table.scrollLeft = left;
+  table.scrollTo(scrollLeft, cell ? scrollTop : 0);
   heads[focused]?.firstChild.focus();
+  const line = cell && (lines[cell.parentElement.sectionRowIndex] ?? lines.at(-1));
+  if (line) table.focusCell(line.cells[cell.cellIndex]);
+}
+
+// Turns the cells of a foreign key into links to the row that they refer to.
+function addLinks(line, { parent, from, to }, key) {
+  if (key.some(([type]) => type === "null" || type === "long")) return;
+  const match = encodeURIComponent(JSON.stringify(to.map((name, at) => [name, key[at]])));
+  for (const cell of from.map((name) => line.cells[view.columns.indexOf(name)])) {
+    if (cell.querySelector("a")) continue;
+    const link = outline.link(parent, [...cell.childNodes]);
+    link.hash += `/${match}`;
+    cell.append(Object.assign(link, { tabIndex: -1, title: `Show this row of ${parent}` }));
+  }
 }
 
 // A view has no key, so the row is found by its position and recognized by its content.
 async function fetchValue(row, offset, column) {
   const list = [...previews(view), encoded(view.columns[column], VALUE_BYTES_MAX)];
-  const [found] = await query(select(list, { ...view, offset }, 1));
+  const [found] = await query(select(list, { ...view, offset }, 1), view.level);
   if (row.every((value, at) => value === found?.[at])) return decode(found.at(-1));
   throw new Error("The rows have changed. Click Apply to load them again.");
 }
@@ -158,7 +208,7 @@ async function countRows(timeout, counted) {
   fill(target, "Counting rows ...");
   try {
     const sql = `SELECT count(*) AS console_rows FROM ${identifier(view.name)}${view.where}`;
-    view.total ??= (await query(sql, timeout))[0][0];
+    view.total ??= (await query(sql, view.level, timeout))[0][0];
     fill(target, count(view.total, view.where ? "matching row" : "row"));
     counted();
   } catch (error) {

@@ -2,7 +2,7 @@
 
 // Omits shadow tables, which store the content of virtual tables. SQLite also lists the external
 // content table of an index `f` as one, if it is named `f_content`.
-export const OBJECTS = `SELECT name, replace(type, 'shadow', 'table') AS type
+export const OBJECTS = `SELECT name, replace(type, 'shadow', 'table') AS type, wr
   FROM pragma_table_list AS t
   WHERE schema = 'main' AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\'
     AND (t.type <> 'shadow' OR EXISTS (SELECT 1 FROM sqlite_schema AS s
@@ -21,9 +21,12 @@ export const INDEXES = `SELECT i.name,
   LEFT JOIN sqlite_schema AS s ON s.type = 'index' AND s.name = i.name
   ORDER BY i.name`;
 
+// The last two columns repeat the names as JSON, and spell out a reference to the primary key.
 export const FOREIGN_KEYS = `SELECT group_concat("from", ', ' ORDER BY seq), "table",
-    group_concat("to", ', ' ORDER BY seq), on_delete, on_update
-  FROM pragma_foreign_key_list(?) GROUP BY id`;
+    group_concat("to", ', ' ORDER BY seq), on_delete, on_update,
+    json_group_array("from"), json_group_array(coalesce("to",
+      (SELECT name FROM pragma_table_info(k."table") WHERE pk = k.seq + 1)))
+  FROM pragma_foreign_key_list(?) AS k GROUP BY id`;
 
 // Includes the object's indexes and triggers. Automatic indexes have no SQL text.
 export const DEFINITION = `SELECT sql FROM sqlite_schema

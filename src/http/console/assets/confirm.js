@@ -6,7 +6,7 @@ import { find } from "./elements.js";
 export function confirmAction(title, text, yes) {
   const dialog = find("confirm");
   find("confirm-title").textContent = title;
-  find("confirm-text").textContent = text;
+  find("confirm-text").replaceChildren(text);
   find("confirm-yes").textContent = yes;
   dialog.returnValue = "";
   dialog.showModal();

@@ -19,7 +19,8 @@ const isNumeric = (value) => isNumber(value) || Boolean(value?.real);
 const hex = (bytes) => bytes.map((byte) => byte.toString(16).padStart(2, "0"));
 
 // `fetchValue(row, column)` returns the whole of a value of which `rows` has only the start.
-export function grid({ columns, types }, rows, fetchValue) {
+// With `edit(row)`, each row ends with a cell that calls it.
+export function grid({ columns, types }, rows, fetchValue, edit) {
   const header = (name, at) => [visible(name), types?.[at] ? element("small", types[at]) : null];
   const view = table(columns.map(header), rows.map((row) => element("tr", row.map(cell))));
   view.classList.add("values");
@@ -27,9 +28,14 @@ export function grid({ columns, types }, rows, fetchValue) {
     head.classList.toggle("number", isNumeric(rows.find((row) => row[at] !== null)?.[at]));
   });
   const body = view.querySelector("tbody");
+  if (edit) {
+    view.querySelector("tr").append(element("th", null, "edit"));
+    for (const row of body.rows) row.append(element("td", "Edit", "edit"));
+  }
   const open = ({ cellIndex: column, parentElement: { sectionRowIndex: row } }) => {
     const value = rows[row][column];
-    inspect(columns[column], value?.bytes ? fetchValue(row, column) : value);
+    if (column === columns.length) edit(row);
+    else inspect(columns[column], value?.bytes ? fetchValue(row, column) : value);
   };
   // One cell at a time is a tab stop, and the arrow keys reach the others.
   let stop = body.querySelector("td");
@@ -41,19 +47,22 @@ export function grid({ columns, types }, rows, fetchValue) {
   };
   body.addEventListener("click", ({ target }) => {
     // Ignore the click that ends a text selection.
-    if (!target.closest("td") || !getSelection().isCollapsed) return;
+    if (!target.closest("td") || target.closest("a") || !getSelection().isCollapsed) return;
     focus(target.closest("td"));
     open(stop);
   });
   body.addEventListener("keydown", (event) => {
+    if (event.key === "F2") edit?.(stop.parentElement.sectionRowIndex);
     if (event.altKey || (event.key !== "Enter" && !MOVES[event.key])) return;
     event.preventDefault();
     const [down, right] = MOVES[event.key] ?? [0, 0];
     const row = body.rows[stop.parentElement.sectionRowIndex + down];
     focus(row?.cells[stop.cellIndex + right] ?? stop);
-    if (event.key === "Enter") open(stop);
+    if (event.key !== "Enter") return;
+    if (stop.querySelector("a")) stop.querySelector("a").click();
+    else open(stop);
   });
-  return view;
+  return Object.assign(view, { focusCell: focus });
 }
 
 function cell(value) {

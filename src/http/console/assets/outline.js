@@ -9,7 +9,7 @@ import { count } from "./units.js";
 // Laying out thousands of entries would freeze the page. The filter finds the others.
 const ENTRIES_MAX = 300;
 
-// The name and the type of each table and view.
+// The name and the type of each table and view, and whether it is WITHOUT ROWID.
 export let objects = [];
 // Columns are fetched when they are first needed, so that one broken view hides nothing else.
 const columns = new Map();

@@ -23,8 +23,10 @@ export function prepare() {
   }
 }
 
-// `fragment` is the URL-encoded name of the object to open. The default is the first one.
-export async function show(fragment) {
+// `path` is the URL-encoded name of the object to open. The default is the first one. The link of
+// a foreign key adds a slash and the values to match.
+export async function show(path) {
+  const [fragment, match] = path.split("/");
   const visit = visits;
   find("object").hidden = true;
   await outline.load("none");
@@ -41,7 +43,7 @@ export async function show(fragment) {
   if (!exists) return;
   const about = [catalog.COLUMNS, catalog.INDEXES, catalog.FOREIGN_KEYS, catalog.DEFINITION];
   const results = await run("db/query", about.map((sql) => [sql, opened]), { level: "none" });
-  if (visit === visits) open(...results);
+  if (visit === visits) open(JSON.parse(decodeURIComponent(match || "[]")), ...results);
 }
 
 function showList() {
@@ -63,7 +65,7 @@ function showTab(id) {
   }
 }
 
-function open(columns, indexes, keys, definition) {
+function open(match, columns, indexes, keys, definition) {
   fill(find("object-name"), visible(opened));
   fill(
     find("structure"),
@@ -78,7 +80,13 @@ function open(columns, indexes, keys, definition) {
   else if (find("object-tabs").hidden) showTab("rows");
   find("object-tabs").hidden = !columns.values;
   find("object").hidden = false;
-  if (columns.values) browse.show(opened, columns.values);
+  if (!columns.values) return;
+  const [name, type, isWithoutRowid] = outline.objects.find(([it]) => it === opened);
+  const references = (keys.values ?? []).map(([, parent, , , , from, to]) =>
+    ({ parent, from: JSON.parse(from), to: JSON.parse(to) }))
+    .filter(({ to }) => !to.includes(null));
+  const sql = definition.values[0][0];
+  browse.show({ name, type, isWithoutRowid, sql, references, columns: columns.values }, match);
 }
 
 // Renders the result of a schema query as a table. Returns no elements if the result is empty.

@@ -9,15 +9,15 @@ use wal_tests::third_party::Setup;
 use super::browser::Browser;
 use crate::security::users::{UsersFile, harness_user, user};
 
-struct Console {
-    page: Browser,
-    cluster: ProcessCluster,
-    address: String,
+pub(super) struct Console {
+    pub(super) page: Browser,
+    pub(super) cluster: ProcessCluster,
+    pub(super) address: String,
 }
 
 impl Console {
     /// Runs `test` with a node and a browser, unless Chromium is missing.
-    fn with(flags: &[&str], test: impl FnOnce(&mut Self)) {
+    pub(super) fn with(flags: &[&str], test: impl FnOnce(&mut Self)) {
         let setup = Setup::new("the console");
         if setup.has(&[&["chromium", "--version"]]) {
             let cluster = ProcessCluster::start(1, &Formation::Join, flags);
@@ -30,16 +30,16 @@ impl Console {
     }
 
     /// `login` is empty, or a username and password followed by `@`.
-    fn open(&mut self, login: &str, target: &str) {
+    pub(super) fn open(&mut self, login: &str, target: &str) {
         let url = json!({ "url": format!("http://{login}{}/console/{target}", self.address) });
         self.page.call("Page.navigate", &url).unwrap();
     }
 
-    fn run(&mut self, script: &str) {
+    pub(super) fn run(&mut self, script: &str) {
         self.page.evaluate(script).unwrap();
     }
 
-    fn click(&mut self, selector: &str) {
+    pub(super) fn click(&mut self, selector: &str) {
         self.run(&format!("document.querySelector('{selector}').click()"));
     }
 
@@ -49,7 +49,7 @@ impl Console {
 
     /// Waits until the visible elements that match `selector` have exactly these texts.
     #[track_caller]
-    fn shows(&mut self, selector: &str, texts: &[&str]) {
+    pub(super) fn shows(&mut self, selector: &str, texts: &[&str]) {
         let script = format!(
             "[...document.querySelectorAll('{selector}')]
                 .filter((it) => it.checkVisibility()).map((it) => it.textContent.trim())"
@@ -148,7 +148,7 @@ fn tables_page_sorts_filters_and_pages() {
         INSERT INTO "a/""b" VALUES(9223372036854775807, zeroblob(2048));
         CREATE VIEW endless AS WITH n(i) AS (VALUES(1) UNION ALL SELECT i + 1 FROM n)
             SELECT i FROM n"#;
-    const FIRST: &str = "#rows tr:first-child td";
+    const FIRST: &str = "#rows tr:first-child td:not(.edit)";
     with_private_network(|| {
         Console::with(&[], |it| {
             create(&it.address, "acme");
@@ -176,12 +176,13 @@ fn tables_page_sorts_filters_and_pages() {
                     Value::from(value)
                 ));
                 it.click("#rows-filter button");
-                it.shows("#rows td", cells);
+                it.shows("#rows td:not(.edit)", cells);
             }
             it.click("#objects a:last-child");
             it.shows("#rows-count", &["Count all rows"]);
             it.click("[name=Next]");
             it.shows(FIRST, &["101"]);
+            it.shows("#rows-add, #rows .edit", &[]);
         });
     });
 }
@@ -195,7 +196,9 @@ fn user_sees_only_permitted_actions() {
         tenant["databases"] = json!(["acme"]);
         let file = UsersFile::new(&json!([harness_user(), user("root", &["all"]), tenant]));
         Console::with(&["-auth", file.text()], |it| {
-            create(&format!("root:root-secret@{}", it.address), "acme");
+            let root = format!("root:root-secret@{}", it.address);
+            create(&root, "acme");
+            execute(&root, "acme", "CREATE TABLE t AS SELECT 7 AS a");
             it.open("ann:ann-secret@", "#databases");
             // The harness grants `status` to every client.
             it.shows("#page-title", &["Overview"]);
@@ -209,6 +212,8 @@ fn user_sees_only_permitted_actions() {
                 "results.innerHTML = '<i data-needs=query>a</i><i data-needs=\"query load\">b</i>'",
             );
             it.shows("#results i", &["a"]);
+            it.click("#pages [href$=tables]");
+            it.shows("#rows-add, #rows td", &["7"]);
             it.open("", "?database=acme#changes");
             it.shows("#changes-off :is(a, button)", &["guide"]);
             it.open("", "?database=other");

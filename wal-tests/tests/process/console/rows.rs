@@ -1,0 +1,158 @@
+//! The row editor of the Tables page.
+
+use serde_json::json;
+use wal_tests::databases::{create, execute, query};
+use wal_tests::subprocess::with_private_network;
+
+use super::query::Console;
+
+impl Console {
+    fn write(&self, sql: &str) {
+        execute(&self.address, "acme", sql);
+    }
+
+    /// Asserts the values of a query with one column of text.
+    #[track_caller]
+    fn has(&self, sql: &str, values: &[&str]) {
+        let rows: Vec<[&str; 1]> = values.iter().map(|value| [*value]).collect();
+        assert_eq!(query(&self.address, "acme", sql), json!(rows));
+    }
+
+    fn browse(&mut self, table: &str, count: &str) {
+        self.open("", &format!("?database=acme#tables/{table}"));
+        self.shows("#object-name, #rows-count", &[table, count]);
+    }
+
+    /// Opens the editor. Rows and columns are counted from 1.
+    fn edit(&mut self, row: usize) {
+        self.click(&format!("#rows tr:nth-child({row}) td.edit"));
+        self.shows("#row-delete", &["Delete"]);
+    }
+
+    fn set(&mut self, column: usize, kind: &str, text: &str) {
+        for (control, value) in [("textarea", text), ("select", kind)] {
+            self.run(&format!(
+                "Object.assign(
+                    document.querySelector('#row-fields > :nth-child({column}) {control}'),
+                    {}).dispatchEvent(new Event('input', {{ bubbles: true }}))",
+                json!({ "value": value })
+            ));
+        }
+    }
+
+    fn save(&mut self, message: &str) {
+        self.click("#row-save");
+        self.page.wait_text(&mut self.cluster, message);
+    }
+
+    fn delete(&mut self, message: &str) {
+        self.click("#row-delete");
+        self.click("#confirm-yes");
+        self.page.wait_text(&mut self.cluster, message);
+    }
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
+fn row_editor_changes_exactly_one_row() {
+    with_private_network(|| {
+        Console::with(&[], |it| {
+            create(&it.address, "acme");
+            values_stay_exact(it);
+            changed_row_is_not_overwritten(it);
+            constraints_hold_and_keys_are_links(it);
+            lost_response_adds_one_row(it);
+        });
+    });
+}
+
+fn values_stay_exact(it: &mut Console) {
+    it.write(
+        r#"CREATE TABLE twins(rowid, "a""b", r, t, n, odd, big, g AS (typeof(n)));
+        INSERT INTO twins VALUES(1, NULL, 0.1 + 0.2, char(13, 0), '', CAST(x'ff' AS TEXT),
+            zeroblob(2000000));
+        INSERT INTO twins SELECT rowid, "a""b", r, t, n, odd, big FROM twins"#,
+    );
+    it.browse("twins", "2 rows");
+    it.edit(2);
+    it.set(1, "integer", "9223372036854775808");
+    it.shows("#row-save:disabled", &["Save"]);
+    it.set(1, "integer", "9223372036854775807");
+    it.set(2, "blob", "00 ff");
+    it.set(3, "real", "5");
+    it.set(4, "escaped", r"'\r\u0000\\");
+    it.set(5, "null", "");
+    it.page
+        .wait_text(&mut it.cluster, "rowid = 9223372036854775807");
+    it.save("Updated 1 row.");
+    it.has(
+        r#"SELECT concat_ws(' ', quote(rowid), quote("a""b"), iif(r = 0.1 + 0.2, 'same', quote(r)),
+            hex(t), g, hex(odd), length(big)) FROM twins ORDER BY oid"#,
+        &[
+            "1 NULL same 0D00 text FF 2000000",
+            "9223372036854775807 X'00FF' 5.0 270D005C null FF 2000000",
+        ],
+    );
+}
+
+fn changed_row_is_not_overwritten(it: &mut Console) {
+    it.write(
+        "CREATE TABLE pairs(a, b, t TEXT COLLATE NOCASE, n, PRIMARY KEY(b, a)) WITHOUT ROWID;
+         INSERT INTO pairs VALUES('k', x'01', 'old', 1), ('k', x'02', 'old', 1)",
+    );
+    it.browse("pairs", "2 rows");
+    for change in ["t = 'OLD'", "n = 1.0"] {
+        it.edit(1);
+        it.write(&format!("UPDATE pairs SET {change}"));
+        it.set(3, "text", "mine");
+        it.save("No row was updated.");
+        it.delete("No row was deleted.");
+        it.click("#row-cancel");
+    }
+    it.edit(2);
+    it.delete("Deleted 1 row.");
+    it.has("SELECT hex(b) || t || n FROM pairs", &["01OLD1.0"]);
+}
+
+fn constraints_hold_and_keys_are_links(it: &mut Console) {
+    it.write(
+        "CREATE TABLE parent(id INTEGER PRIMARY KEY, name UNIQUE ON CONFLICT REPLACE);
+         INSERT INTO parent VALUES(1, 'ann'), (9007199254740993, 'bob');
+         CREATE TABLE child(p REFERENCES PARENT DEFERRABLE INITIALLY DEFERRED);
+         INSERT INTO child VALUES(9007199254740993)",
+    );
+    it.browse("child", "1 row");
+    it.click("#rows td a");
+    it.shows("#rows td:not(.edit)", &["9007199254740993", "bob"]);
+    it.edit(1);
+    it.set(2, "text", "ann");
+    it.save("UNIQUE constraint failed");
+    it.delete("FOREIGN KEY constraint failed");
+    it.shows("#row-message p", &["FOREIGN KEY constraint failed"]);
+    it.click("#row-cancel");
+    it.has("SELECT name FROM parent ORDER BY id", &["ann", "bob"]);
+}
+
+fn lost_response_adds_one_row(it: &mut Console) {
+    it.write(
+        "CREATE TABLE notes(id INTEGER PRIMARY KEY, a DEFAULT 'new', b);
+         CREATE TABLE latest(id PRIMARY KEY, b); INSERT INTO latest VALUES(1, '');
+         CREATE TRIGGER copy AFTER INSERT ON notes BEGIN REPLACE INTO latest VALUES(1, new.b); END",
+    );
+    it.browse("notes", "0 rows");
+    it.click("#rows-add");
+    it.set(3, "text", "it's");
+    it.run(
+        "const real = fetch;
+         window.fetch = async (url, options) => {
+             const response = await real(url, options);
+             if (!url.includes('db/execute')) return response;
+             window.fetch = real;
+             throw new TypeError('the connection broke');
+         }; 0",
+    );
+    it.save("The outcome is unknown");
+    it.save("Added 1 row.");
+    it.has("SELECT id || a || b FROM notes", &["1newit's"]);
+    it.has("SELECT b FROM latest", &["it's"]);
+}
