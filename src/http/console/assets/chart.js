@@ -1,25 +1,24 @@
-// A line chart of the last 15 minutes. The caption shows the values at the time under the pointer.
+// A line chart of the last minutes. The caption shows the values at the time under the pointer.
 
 import { element, find } from "./elements.js";
 
-export const SPAN_S = 15 * 60;
-const TICK_S = 5 * 60;
 const [WIDTH, HEIGHT] = [380, 104];
 const [LEFT, RIGHT, TOP, BOTTOM] = [54, 374, 8, 84];
 
 // Each line has a `name`, the class `key`, and `points` of a Unix time and a value or null. The
-// axis has its `end`, the interval `every`, the times of `marks`, and `hover`, which is called with
-// the time under the pointer. Returns the figure, and a function that shows the values at a time.
+// axis has its `end` and `span`, the interval `every`, the times of `marks`, and `hover`, which is
+// called with the time under the pointer. Returns the figure, and a function that shows the values
+// at a time.
 export function chart(title, lines, { format, base = 1000 }, axis) {
   const values = lines.flatMap(({ points }) => points.map(([, value]) => value));
   const highest = ceiling(Math.max(...values, 1), base);
-  const x = (time) => RIGHT - ((axis.end - time) / SPAN_S) * (RIGHT - LEFT);
+  const x = (time) => RIGHT - ((axis.end - time) / axis.span) * (RIGHT - LEFT);
   const y = (value) => BOTTOM - (value / highest) * (BOTTOM - TOP);
   const vertical = (time) => `M${x(time)} ${TOP}V${BOTTOM}`;
   const svg = svgElement("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, role: "img" });
   const guide = svgElement("path", { class: "guide" });
   svg.append(
-    ...axes(x, y, axis.end, highest, format),
+    ...axes(x, y, axis, highest, format),
     svgElement("path", { class: "election", d: axis.marks.map(vertical).join("") }),
     ...lines.map(({ key, points }) =>
       svgElement("path", { class: `line ${key}`, d: path(points, axis.every, x, y) })),
@@ -28,7 +27,7 @@ export function chart(title, lines, { format, base = 1000 }, axis) {
   svg.addEventListener("pointermove", ({ clientX }) => {
     const box = svg.getBoundingClientRect();
     const age = (RIGHT - ((clientX - box.left) / box.width) * WIDTH) / (RIGHT - LEFT);
-    axis.hover(axis.end - Math.min(Math.max(age, 0), 1) * SPAN_S);
+    axis.hover(axis.end - Math.min(Math.max(age, 0), 1) * axis.span);
   });
   svg.addEventListener("pointerleave", () => axis.hover(null));
   const caption = element("figcaption");
@@ -53,16 +52,18 @@ function nearest(points, time, every) {
   return near.sort((a, b) => distance(a) - distance(b))[0]?.[1] ?? null;
 }
 
-function axes(x, y, end, highest, format) {
+function axes(x, y, { end, span }, highest, format) {
   const values = [0, highest / 2, highest].flatMap((value) => [
     svgElement("path", { class: "rule", d: `M${LEFT} ${y(value)}H${RIGHT}` }),
     label(LEFT - 6, y(value) + 4, "end", format(value)),
   ]);
-  const ticks = [0, 1, 2].map((back) => end - (end % TICK_S) - back * TICK_S);
+  const step = [20, 60, 120, 300].find((seconds) => seconds * 3 >= span);
+  const ticks = [0, 1, 2].map((back) => end - (end % step) - back * step)
+    .filter((time) => time >= end - span);
   return [...values, ...ticks.flatMap((time) => [
     svgElement("path", { class: "rule", d: `M${x(time)} ${BOTTOM}v4` }),
-    label(Math.min(x(time), WIDTH - 17), HEIGHT - 4, "middle",
-      new Date(time * 1000).toTimeString().slice(0, 5)),
+    label(Math.min(x(time), WIDTH - (step < 60 ? 28 : 17)), HEIGHT - 4, "middle",
+      new Date(time * 1000).toTimeString().slice(0, step < 60 ? 8 : 5)),
   ])];
 }
 

@@ -1,10 +1,11 @@
 // Charts of each node's metrics over the last 15 minutes.
 
 import { get } from "./api.js";
-import { SPAN_S, chart } from "./chart.js";
+import { chart } from "./chart.js";
 import { element, fill, find, update } from "./elements.js";
 import { duration, nodeName, size, timestamp } from "./units.js";
 
+const SPAN_S = 15 * 60;
 const COLORS = 7;
 const NUMBER = {
   format: (value) => value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 }),
@@ -37,15 +38,20 @@ export async function show(loading) {
     const all = [...earlier, ...points ?? []].filter((point) => isShown(point.at));
     return { id, name: nodeName(id), key: `key-${at % COLORS}`, isSilent: !points, points: all };
   });
+  // The axis of a new cluster grows with its samples, by whole minutes.
+  const first = Math.min(end - 1, ...nodes.map(({ points }) => points[0]?.at ?? end));
+  const span = Math.ceil((end - first) / 60) * 60;
   const elections = events.filter(({ kind }) => kind === "election");
-  const marks = elections.map(({ at }) => Date.parse(at) / 1000).filter(isShown);
-  latest = { nodes, own, axis: { end, every, marks, hover } };
+  const marks = elections.map(({ at }) => Date.parse(at) / 1000)
+    .filter((time) => time >= end - span && time <= end);
+  latest = { nodes, own, axis: { end, span, every, marks, hover } };
   draw();
 }
 
 function draw() {
   const { nodes, own, axis } = latest;
   find("history").hidden = false;
+  fill(find("history-span"), axis.span > 60 ? `${axis.span / 60} minutes` : "minute");
   update(find("legend"), ...nodes.map(({ name, key, isSilent }) =>
     element("span", isSilent ? `${name} (not responding)` : name, key)),
   element("span", "commits and lag of the default database", "key-all"),
