@@ -8,6 +8,7 @@ pub(crate) mod decoders;
 mod service;
 pub(crate) mod top;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
 use crate::health::assessor::Assessor;
 use crate::health::summary::DatabasesSummary;
+use crate::lifecycle::directory::Directory;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::opener::Opener;
 use crate::lifecycle::table::ReplicaTable;
@@ -29,6 +31,7 @@ use crate::recovery::restorer::Restorer;
 use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
 use replica::Database;
+use runtime::blocking::blocking;
 use runtime::health_report::ClusterHealth;
 use runtime::tasks::Tasks;
 use top::{ClusterStatistics, Gatherer};
@@ -108,6 +111,37 @@ impl Databases {
         let mut records = self.catalog.select(|record| !record.is_purged);
         records.sort_by(|a, b| (&a.name, a.deleted_at).cmp(&(&b.name, b.deleted_at)));
         Ok(records)
+    }
+
+    /// The size in bytes of each database of which this node has a replica. Wakes none.
+    pub async fn sizes(&self, records: &[Arc<DatabaseRecord>]) -> BTreeMap<DatabaseId, u64> {
+        let mut sizes = BTreeMap::new();
+        let mut closed: Vec<(DatabaseId, GroupId)> = Vec::new();
+        for record in records {
+            let is_here = record.nodes.contains(self.nodes.own());
+            let Some(key) = record.key().filter(|_| is_here) else {
+                continue;
+            };
+            if let Some(replica) = self.table.get(key) {
+                let status = replica.database().monitor().status();
+                let bytes = u64::from(status.page_count) * u64::from(status.page_size);
+                sizes.extend((bytes > 0).then_some((key.uuid, bytes)));
+            } else {
+                closed.push((key.uuid, key.id));
+            }
+        }
+        // A hung disk must neither delay the list for long nor take a thread for each request.
+        if closed.is_empty() || self.default.monitor().status().disk_hung.is_some() {
+            return sizes;
+        }
+        let directory = Directory::within(&self.default.config().data_dir);
+        let reading = blocking(move || {
+            let size = |(uuid, id)| Some((uuid, directory.database_bytes(id)?));
+            closed.into_iter().filter_map(size).collect::<Vec<_>>()
+        });
+        let read = tokio::time::timeout(Duration::from_secs(1), reading).await;
+        sizes.extend(read.unwrap_or_default());
+        sizes
     }
 
     /// Wakes the database if this node is to serve it, and otherwise names the nodes that are.

@@ -195,6 +195,8 @@ pub struct ClusterHealth {
     pub scrubs: Option<ScrubAges>,
     /// The mounts, if there is a reachable leader.
     pub mounts: Option<MountsStatus>,
+    /// The mounts of each named database that has any, as far as its leader has reported them.
+    pub named_mounts: BTreeMap<String, MountsStatus>,
     /// The backup flags that a new member should be started with.
     pub backup_arguments: Vec<String>,
 }

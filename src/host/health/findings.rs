@@ -31,6 +31,7 @@ pub(super) fn add_evidence(
             .replicas
             .extend(node.states.clone().map(|states| (name.clone(), states)));
         checks.loads.extend(node.loads.clone());
+        checks.named_mounts.extend(node.mounts.clone());
         checks.downloads.extend(node.downloads.clone());
     }
     if let Some((name, _)) = evidence.iter().find(|(_, node)| node.may_start_empty) {

@@ -53,6 +53,14 @@ impl Directory {
         matches!(database, Ok(false)) || matches!(self.has_replica(id), Ok(false))
     }
 
+    /// The size of a closed replica's database. It is unknown if a crash has left a WAL behind.
+    pub(crate) fn database_bytes(&self, id: GroupId) -> Option<u64> {
+        let path = self.replica(id).join(pages::StartLock::FILE_NAME);
+        let bytes = fs::metadata(&path).ok()?.len();
+        let wal_bytes = fs::metadata(path.with_extension("sqlite-wal")).map_or(0, |wal| wal.len());
+        (wal_bytes == 0).then_some(bytes)
+    }
+
     /// Whether the directories of a replica exist and are writable, as its opening needs.
     pub(crate) fn is_writable(&self, id: GroupId) -> bool {
         let dirs = [self.replica(id), self.replica(id).join("log")];

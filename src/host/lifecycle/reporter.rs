@@ -25,6 +25,7 @@ use replica::Database;
 use runtime::auth::CredentialStore;
 use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
 use runtime::logins::Logins;
+use runtime::mounts::MountsStatus;
 use runtime::timers::Timer;
 use transport::GroupId;
 
@@ -186,6 +187,7 @@ impl Reporter {
             replicas,
             capacity: self.default.restoring().capacity(),
             loads: self.loads(),
+            mounts: self.mounts(),
             downloads: self.default.restoring().downloads(),
             may_start_empty: !self.default.config().cluster_exists
                 && !self.default.config().replica,
@@ -206,6 +208,15 @@ impl Reporter {
         named
             .chain(default.map(|progress| (DEFAULT_NAME.to_owned(), progress)))
             .collect()
+    }
+
+    fn mounts(&self) -> BTreeMap<String, MountsStatus> {
+        let named = self.table.all().into_iter().filter_map(|replica| {
+            let status = replica.database().monitor().mounts()?;
+            let name = self.catalog.by_uuid(replica.key().uuid)?.name.to_string();
+            (status.is_leased || !status.mounts.is_empty()).then_some((name, status))
+        });
+        named.collect()
     }
 
     fn scrub_ages(&self) -> Option<ScrubAges> {

@@ -20,6 +20,7 @@ use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
 use runtime::auth::PasswordProbe;
 use runtime::checks::{Effect, Problem, Topic};
 use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
+use runtime::mounts::MountsStatus;
 use runtime::promises::Capacity;
 use transport::{GroupId, Priority};
 
@@ -379,6 +380,9 @@ pub(crate) struct Evidence {
     /// The loads that the node is replicating, by the name of their database.
     #[serde(default)]
     pub(crate) loads: BTreeMap<String, LoadProgress>,
+    /// The mounts of the named databases that the node leads. Release 0.4 does not send this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) mounts: BTreeMap<String, MountsStatus>,
     /// The progress of each download from the archive.
     #[serde(default)]
     pub(crate) downloads: Vec<String>,

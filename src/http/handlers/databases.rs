@@ -247,11 +247,13 @@ impl Call<'_> {
         let mut records = self.server.host.databases().list().await?;
         records.retain(|record| record.deleted_at.is_some() == deleted);
         let health = self.server.host.health().await;
+        let sizes = self.server.host.databases().sizes(&records).await;
         // A tree of thousands of databases would take ten times the memory of its text.
         let mut texts = Vec::new();
         for record in records {
             let mut database = self.describe(&record);
             database["replicas"] = health::replicas(&health, &record);
+            database["storage_bytes"] = json!(sizes.get(&record.uuid));
             if !deleted {
                 database["health"] = health::of_database(&health, record.name.as_str()).into();
             }

@@ -561,6 +561,9 @@ components:
             required: [node, state]
             properties: {node: {type: string}, state: {type: string}, reason: {type: string}}
         group_id: {type: [string, 'null']}
+        storage_bytes:
+          type: [integer, 'null']
+          description: In the list, the size of the responding node's replica, if it has one.
         size_limit: {type: [integer, 'null']}
         created_at: {type: string}
         deleted_at: {type: [string, 'null']}

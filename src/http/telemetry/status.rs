@@ -87,6 +87,9 @@ pub(crate) async fn handle(
         }
         if shows_health && let Some(summary) = server.host.databases().summary(&health) {
             tree["databases"] = json!(summary);
+            for (name, status) in &health.named_mounts {
+                tree["databases"]["mounts"][name.as_str()] = mounts::section(status);
+            }
         }
     }
     if !client.permits(&[Permission::Status]) {

@@ -6,6 +6,7 @@ use super::status::Monitor;
 use crate::slot::state::UsedReplica;
 use runtime::checks::{Check, Problem};
 use runtime::health_report::ClusterHealth;
+use runtime::mounts::MountsStatus;
 use runtime::reported::Watchdog;
 
 impl Monitor<'_> {
@@ -45,6 +46,14 @@ impl Monitor<'_> {
         if let Ok(replica) = self.slot.replica() {
             replica.group.progress.refresh().await;
         }
+    }
+
+    /// The mounts, if this node is the leader.
+    #[must_use]
+    pub fn mounts(self) -> Option<MountsStatus> {
+        let replica = self.slot.replica().ok()?;
+        let is_leader = replica.group.consensus.leading().is_some();
+        is_leader.then(|| replica.mounts.status())
     }
 
     /// The checks of all members. Uses the peers' last reports, and never waits for I/O.

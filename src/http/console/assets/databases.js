@@ -7,7 +7,7 @@ import { action, definition, element, fill, find, report, row, table, update } f
 import { count, size, timestamp } from "./units.js";
 
 const API = "v1/organizations/default/databases";
-const HEADERS = ["Name", "State", "Nodes", "Size limit", "Created", ""];
+const HEADERS = ["Name", "State", "Nodes", "Size", "Size limit", "Created", ""];
 // Laying out thousands of rows would freeze the page. The filter finds the others.
 const ROWS_MAX = 100;
 const SELECTED = DATABASE || "default";
@@ -106,9 +106,12 @@ function render() {
   find("databases-summary").textContent = part + count(matches.length, "database");
 }
 
-function cells({ Name: name, state, nodes, size_limit: limit, created_at: created }) {
+function cells({ Name: name, state, nodes, size_limit: limit, created_at: created, ...rest }) {
   const button = (key, text) => action(key, text, `${text} ${name}`, name);
-  const facts = [state.replace("_", " "), nodes.join(", "), limit ? size(limit) : "none",
+  const title = "This node has no replica to measure. Inspect wakes the database to measure it.";
+  const used = rest.storage_bytes ? size(rest.storage_bytes)
+    : Object.assign(element("span", "unknown", "soft"), { title });
+  const facts = [state.replace("_", " "), nodes.join(", "), used, limit ? size(limit) : "none",
     timestamp(created)];
   if (state === "deleted") return [name, ...facts, button("undelete", "Undelete")];
   const link = Object.assign(element("a", name), { href: `?database=${name}#query` });

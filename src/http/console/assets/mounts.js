@@ -1,29 +1,30 @@
-// The mounts that are connected to the leader: their state, their lag and the lease.
+// The mounts that are connected to the leaders: their state, their lag and the lease.
 
 import { element, find, row, table, update } from "./elements.js";
 import { count, duration } from "./units.js";
 
-const HEADERS = ["Mount", "Address", "State", "Lag", "Write lock", "Lease"];
+const HEADERS = ["Mount", "Database", "Address", "State", "Lag", "Write lock", "Lease"];
 
-// `mounts` is null while this node has no report from a leader.
-export function show(mounts) {
-  const parts = [];
-  if (mounts?.connected.length > 0) {
-    const view = table(HEADERS, mounts.connected.map((mount) => row(HEADERS, cells(mount))));
-    view.classList.add("records");
-    parts.push(view);
-  }
-  if (mounts?.lease.held && mounts.lease.holder === null) {
-    parts.push(element("p", "The mount that holds the lease is not connected.", "warning"));
+// `databases` has the mounts of each database by name, or null without a report from its leader.
+export function show(databases) {
+  const reports = Object.entries(databases).filter(([, mounts]) => mounts);
+  const rows = reports.flatMap(([name, { connected }]) =>
+    connected.map((mount) => row(HEADERS, cells(mount, name))));
+  const parts = rows.length ? [table(HEADERS, rows)] : [];
+  parts[0]?.classList.add("records");
+  for (const [name, { lease }] of reports) {
+    const text = `The mount that holds the lease of the database ${name} is not connected.`;
+    if (lease.held && lease.holder === null) parts.push(element("p", text, "warning"));
   }
   find("mounts").parentElement.hidden = parts.length === 0;
   update(find("mounts"), ...parts);
 }
 
-function cells(mount) {
+function cells(mount, database) {
   const lag = mount.lag_entries ? count(mount.lag_entries, "entry", "entries") : "none";
   const lease = mount.lease === "holder" ? element("strong", "holder") : mount.lease;
-  return [mount.name, mount.address, state(mount), lag, mount.write_lock ? "held" : null, lease];
+  const lock = mount.write_lock ? "held" : null;
+  return [mount.name, database, mount.address, state(mount), lag, lock, lease];
 }
 
 function state({ state: name, state_seconds: seconds }) {

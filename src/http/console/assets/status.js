@@ -29,7 +29,7 @@ function showNode(status) {
   const { store, wallaby } = status;
   const { raft, sqlite3 } = store;
   health.show(status.health);
-  mounts.show(status.mounts);
+  mounts.show({ default: status.mounts, ...status.databases?.mounts });
   const isReady = store.ready && store.leader.node_id;
   const ready = element("span", isReady ? "yes" : "no", isReady ? "good" : "bad");
   const up = status.node.uptime.replace(/\.\d+s$/, "s");

@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{client, create, delete, execute, query};
+use wal_tests::databases::{client, create, delete, execute, query, record, wait_asleep};
+use wal_tests::mount::Mount;
 use wal_tests::subprocess::with_private_network;
 use wal_tests::third_party::Setup;
 
+use super::query::Console;
 use crate::security::users::{UsersFile, harness_user, user};
 
 /// The events of one kind as `DATABASE: TEXT`, newest first.
@@ -156,7 +158,39 @@ fn page_shows_charts_and_events() {
         };
         page.wait_text(&mut cluster, "<b>");
         page.wait_text(&mut cluster, "Write latency, p99");
+        let span = page.evaluate("document.getElementById('history-span').innerText");
+        assert_ne!(span.unwrap(), "15 minutes");
         page.evaluate("location.hash = 'recovery'").unwrap();
         page.wait_text(&mut cluster, "This node has no archive");
+    });
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
+fn named_database_shows_its_size_and_its_mounts() {
+    const SIZE: &str = "#databases-list [data-head=Size]";
+    with_private_network(|| {
+        Console::with(&["-database-sleep-after", "1s"], |it| {
+            create(&it.address, "acme");
+            execute(
+                &it.address,
+                "acme",
+                "CREATE TABLE t AS SELECT zeroblob(300000)",
+            );
+            let acme = record(&it.address, "acme");
+            wait_asleep(&mut it.cluster, &acme);
+            it.open("", "#databases");
+            it.shows(SIZE, &["300 KiB"]);
+            assert!(!wal_tests::databases::is_open(&it.cluster, 0, &acme));
+            if Mount::is_available() {
+                let flags = ["-database", "acme", "-name", "web"];
+                let _mount = Mount::start(&it.cluster.addresses(), &flags);
+                it.click("#pages [href$=overview]");
+                it.shows("#mounts td:nth-child(-n + 2)", &["web", "acme"]);
+                execute(&it.address, "acme", "CREATE TABLE u(a)");
+                it.click("#pages [href$=databases]");
+                it.shows(SIZE, &["304 KiB"]);
+            }
+        });
     });
 }
