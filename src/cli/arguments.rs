@@ -78,7 +78,7 @@ pub(crate) fn normalise(
             positional.extend(rest);
             break;
         }
-        if !text.starts_with('-') || text == "-" {
+        if !text.starts_with('-') || text == "-" || is_search_word(command, &argument) {
             if command.has_subcommands() && action.is_none() {
                 action = command.find_subcommand(&text);
                 normalised.push(argument);
@@ -112,6 +112,13 @@ pub(crate) fn normalise(
     normalised.push("--".into());
     normalised.extend(positional);
     Ok(normalised)
+}
+
+/// `wallaby help` searches the manual for every flag other than its own.
+fn is_search_word(command: &clap::Command, argument: &OsString) -> bool {
+    command.get_name() == "help"
+        && json_value(argument).is_none()
+        && !HELP.iter().any(|help| argument == help)
 }
 
 /// Whether the arguments ask for JSON. Decides the format of errors that prevent parsing them.

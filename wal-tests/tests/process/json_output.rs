@@ -194,8 +194,10 @@ fn results_are_json() {
 #[test]
 fn errors_and_help_are_json() {
     for command in commands() {
-        assert_error(&run(&[&command, "--json", "--no-such-flag"]), 2);
-        assert_error(&run(&["-json", &command, "--no-such-flag"]), 2);
+        // `help` searches for the flag, and finds nothing.
+        let status = if command == "help" { 1 } else { 2 };
+        assert_error(&run(&[&command, "--json", "--no-such-flag"]), status);
+        assert_error(&run(&["-json", &command, "--no-such-flag"]), status);
         let help = values(&run(&[&command, "-json", "--help"]).stdout);
         assert!(help[0]["help"].is_string(), "{command}");
     }
