@@ -126,6 +126,8 @@ mod tests {
     fn other_words_are_searched() {
         let (text, _) = look_up("PODMAN docker").unwrap();
         assert!(text.starts_with("wallaby help install#run-with-"), "{text}");
+        let (text, _) = look_up("database is locked").unwrap();
+        assert!(text.lines().nth(1).unwrap().contains("is locked"), "{text}");
         assert!(matches!(look_up("the xyzzy"), Err(ManualError::NoMatch(_))));
     }
 

@@ -4,6 +4,7 @@
 //! and an index that stayed would take its memory from the databases.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 
 use rusqlite::Connection;
 
@@ -23,10 +24,11 @@ const SCHEMA: &str =
     "CREATE VIRTUAL TABLE topics USING fts5(page, title, body, weight UNINDEXED, tokenize=porter)";
 const INSERT: &str = "INSERT INTO topics(rowid, page, title, body, weight) VALUES(?, ?, ?, ?, ?)";
 /// A match counts twice in the title of the page, and five times in the heading.
-const SELECT: &str = "SELECT rowid, highlight(topics, 2, ?2, '') FROM topics(?1) \
+const SELECT: &str = "SELECT rowid, highlight(topics, 2, ?2, ?3) FROM topics(?1) \
     ORDER BY bm25(topics, 2, 5, 1) * weight LIMIT 10";
-/// Precedes each match in the text of a result.
-const MARK: &str = "\u{1}";
+/// These enclose each match in the text of a result.
+const START: &str = "\u{1}";
+const END: &str = "\u{2}";
 
 /// SQLite failed, for example because its memory is exhausted.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +46,7 @@ pub fn search_manual(query: &str) -> Result<Vec<(Topic, String)>, SearchError> {
     let mut results = Vec::new();
     // The beginnings of words are tried only if no whole word matches.
     for suffix in ["", "*"] {
-        let mut rows = select.query((expression(query, suffix), MARK))?;
+        let mut rows = select.query((expression(query, suffix), START, END))?;
         while let Some(row) = rows.next()? {
             let position: u32 = row.get(0)?;
             let body: String = row.get(1)?;
@@ -90,9 +92,16 @@ fn expression(query: &str, suffix: &str) -> String {
     quoted.collect::<Vec<_>>().join(" OR ")
 }
 
-/// The first of the lines with the most matches.
+/// The first of the lines with the most matched text.
 fn best_line(body: &str) -> String {
     let lines = body.lines().map(str::trim).filter(|line| !line.is_empty());
-    let best = lines.min_by_key(|line| Reverse(line.matches(MARK).count()));
-    best.unwrap_or_default().replace(MARK, "")
+    let best = lines.min_by_key(|line| Reverse(matched_bytes(line)));
+    best.unwrap_or_default().replace(START, "").replace(END, "")
+}
+
+/// A repeated word counts once, so that it cannot outweigh the whole phrase.
+fn matched_bytes(line: &str) -> usize {
+    let rests = line.split(START).skip(1);
+    let matches: HashSet<&str> = rests.filter_map(|rest| rest.split(END).next()).collect();
+    matches.into_iter().map(str::len).sum()
 }
