@@ -5,8 +5,7 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::wire::WireVote;
-use crate::raft::Raft;
-use crate::validation::agree;
+use crate::raft::{Raft, agree};
 use raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
 use store::apply::SnapshotData;
 use store::received_snapshot::ReceivedSnapshot;

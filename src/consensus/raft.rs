@@ -1,12 +1,13 @@
 //! The type of openraft's handle, and queries on its membership.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LinearizerOption};
 
-use raft_log::{Membership, TypeConfig};
+use raft_log::{LogId, Membership, TypeConfig};
 use store::apply::StateMachine;
 use store::members::KnownMembership;
 
@@ -52,5 +53,15 @@ pub(crate) fn known_membership(raft: &Raft) -> KnownMembership {
         config: Arc::clone(&metrics.membership_config),
         leader: metrics.current_leader,
         vote: Some(metrics.vote.leader_id),
+    }
+}
+
+/// Returns whether the two log ids can belong to the same log.
+pub(crate) fn agree(one: &LogId, other: &LogId) -> bool {
+    let leaders = one.leader_id.cmp(&other.leader_id);
+    match one.index.cmp(&other.index) {
+        Ordering::Less => leaders != Ordering::Greater,
+        Ordering::Equal => leaders == Ordering::Equal,
+        Ordering::Greater => leaders != Ordering::Less,
     }
 }

@@ -1,7 +1,7 @@
 //! Protects the commits of one replica from a majority whose volumes have gone back in time.
 //!
-//! Raft assumes that no voter forgets an entry. Voters that start from old snapshots could elect one
-//! of their own, which would then overwrite the only current replica. Two rules prevent that:
+//! Raft assumes that no voter forgets an entry. Voters that start from old snapshots could elect
+//! one of their own, which would then overwrite the only current replica. Two rules prevent that:
 //!
 //! * In the first election after a start, a voter lets a longer log win. If the current replica
 //!   runs, the others therefore just catch up.
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::consensus::Consensus;
 use crate::peers::addresses::Addresses;
 use crate::peers::wire::{WireLogId, WireVote};
-use crate::validation::agree;
+use crate::raft::agree;
 use pages::{DiskTarget, disk_call};
 use raft_log::log::Log;
 use raft_log::{Entry, LogId, Vote, log_id_of};
@@ -295,8 +295,8 @@ impl RollbackGuard {
     }
 }
 
-const CAUSE: &str = "The node and its leader have different histories, so the node does not follow. \
-    A majority of the voters was probably started from old copies of their volumes.";
+const CAUSE: &str = "The node and its leader have different histories, so the node does not \
+    follow. A majority of the voters was probably started from old copies of their volumes.";
 const REMEDY: &str = "Stop all nodes. Move the data directories that came from old copies aside; \
     they have the writes since the mistake. Recover from the other nodes with raft/peers.json \
     (wallaby help cluster), and run `wallaby database recover -all`. To keep the old copies \

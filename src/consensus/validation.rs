@@ -23,7 +23,6 @@
 //!
 //! Validation does not protect against a malicious member that sends plausible messages.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -38,6 +37,7 @@ use crate::consensus::Consensus;
 use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;
+use crate::raft::agree;
 use raft_log::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
 use store::identity::own_cluster;
 use store::manifest::Manifest;
@@ -385,16 +385,6 @@ impl LeaderLog {
             committed: further(leader_log.committed, commit),
         };
         Ok(())
-    }
-}
-
-/// Returns whether the two log ids can belong to the same log.
-pub(crate) fn agree(one: &LogId, other: &LogId) -> bool {
-    let leaders = one.leader_id.cmp(&other.leader_id);
-    match one.index.cmp(&other.index) {
-        Ordering::Less => leaders != Ordering::Greater,
-        Ordering::Equal => leaders == Ordering::Equal,
-        Ordering::Greater => leaders != Ordering::Less,
     }
 }
 
