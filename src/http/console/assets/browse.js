@@ -63,8 +63,8 @@ export function show(table, pairs) {
   return load({ offset: 0, match, where: match && `\nWHERE ${match}` });
 }
 
-function edit(key) {
-  rowEditor.open(view.table, key, async (message) => {
+function edit(key, column) {
+  rowEditor.open(view.table, key, column, async (message) => {
     // This node may not have applied the change yet.
     await load({ total: undefined }, "weak");
     fill(find("rows-message"), message);
@@ -158,7 +158,7 @@ function render(rows) {
     names.map((name) => values.parse(rows[at][columns.length + exact.indexOf(name)]));
   const table = grid(view, shown.map((row) => row.map(decode)),
     (at, column) => fetchValue(shown[at], view.offset + at, column),
-    key.length ? (at) => edit(valuesOf(at, key)) : null);
+    key.length ? (at, column) => edit(valuesOf(at, key), column) : null);
   const lines = [...table.querySelector("tbody").rows];
   for (const reference of view.table.references) {
     lines.forEach((line, at) => addLinks(line, reference, valuesOf(at, reference.from)));

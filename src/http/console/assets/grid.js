@@ -19,7 +19,7 @@ const isNumeric = (value) => isNumber(value) || Boolean(value?.real);
 const hex = (bytes) => bytes.map((byte) => byte.toString(16).padStart(2, "0"));
 
 // `fetchValue(row, column)` returns the whole of a value of which `rows` has only the start.
-// With `edit(row)`, each row ends with a cell that calls it.
+// With `edit(row)`, each row ends with a cell that calls it. F2 also passes the column.
 export function grid({ columns, types }, rows, fetchValue, edit) {
   const header = (name, at) => [visible(name), types?.[at] ? element("small", types[at]) : null];
   const view = table(columns.map(header), rows.map((row) => element("tr", row.map(cell))));
@@ -52,7 +52,7 @@ export function grid({ columns, types }, rows, fetchValue, edit) {
     open(stop);
   });
   body.addEventListener("keydown", (event) => {
-    if (event.key === "F2") edit?.(stop.parentElement.sectionRowIndex);
+    if (event.key === "F2") edit?.(stop.parentElement.sectionRowIndex, stop.cellIndex);
     if (event.altKey || (event.key !== "Enter" && !MOVES[event.key])) return;
     event.preventDefault();
     const [down, right] = MOVES[event.key] ?? [0, 0];

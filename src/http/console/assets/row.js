@@ -60,8 +60,9 @@ export function keyOf({ type, isWithoutRowid, columns }) {
   return isWithoutRowid || isInteger || !rowid ? primary.map(([name]) => name) : [rowid];
 }
 
-// `key` has the values of the columns of `keyOf`, and is null for a new row.
-export async function open(table, key, done) {
+// `key` has the values of the columns of `keyOf`, and is null for a new row. The field at the
+// index `column`, if any, gets the focus.
+export async function open(table, key, column, done) {
   if (controls.disabled) return dialog.showModal();
   const own = { table, done, fields: [] };
   state = own;
@@ -74,7 +75,10 @@ export async function open(table, key, done) {
     if (state !== own) return;
     Object.assign(own, { where, fields: table.columns.map((it, at) => field(it, row?.[at])) });
     render();
-    dialog.querySelector("textarea:enabled")?.focus();
+    // A user who starts typing at once must not change the primary key by accident.
+    const inputs = [...dialog.querySelectorAll("textarea")];
+    const others = key ? inputs.filter((_, at) => !table.columns[at][4]) : [];
+    [inputs[column], ...others, ...inputs].find((it) => it && !it.disabled)?.focus();
   } catch (error) {
     if (state === own) render(failure(error));
   }

@@ -110,6 +110,9 @@ fn changed_row_is_not_overwritten(it: &mut Console) {
         it.click("#row-cancel");
     }
     it.edit(2);
+    // The focus skips the columns of the primary key.
+    it.run("document.activeElement.parentElement.id = 'focused'");
+    it.shows("#focused small", &["text"]);
     it.delete("Deleted 1 row.");
     it.has("SELECT hex(b) || t || n FROM pairs", &["01OLD1.0"]);
 }
