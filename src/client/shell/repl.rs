@@ -55,7 +55,7 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
         match editor.readline(prompt(session, &script)) {
             Ok(line) => {
                 is_exit_pending = false;
-                let word = line.trim().trim_end_matches(';');
+                let word = line.trim().split([' ', ';']).next().unwrap_or_default();
                 if word.eq_ignore_ascii_case("help") {
                     if !script.has_partial_statement() {
                         session.hint(HELP);

@@ -141,6 +141,7 @@ fn prompt_shows_open_and_aborted_transactions() {
     let terminal = &mut Terminal::shell(cluster.address(0), "");
     for (line, shown) in [
         ("help", "lists all commands"),
+        ("help import", "searches the manual"),
         ("INSERT INTO t VALUES(8), (9);", "2 rows written"),
         ("UPDATE t SET a = -a RETURNING a;", "2 rows updated"),
         ("WITH n(i) AS (SELECT 1) DELETE FROM t;", "2 rows deleted"),
