@@ -114,7 +114,8 @@ fn holder(status: &MountsStatus, claims: &[Claim], awaits_application: bool) -> 
     Some(Problem::critical(
         cause,
         "Start wallaby mount PATH -- COMMAND on a host, or read the log of a mount that waits. If \
-         the application is retired, release the lease with wallaby mount -create PATH -- true.",
+         the application is retired, release the lease: run its mount once with its usual flags, \
+         -create and the command `true`.",
     ))
 }
 
