@@ -85,10 +85,6 @@ impl RaftGroup {
     /// # Errors
     ///
     /// The timeouts are invalid, or Raft cannot read its state.
-    #[expect(
-        clippy::too_many_lines,
-        reason = "shows in one place which part uses which"
-    )]
     pub async fn start(
         env: &Environment,
         store: &Store,

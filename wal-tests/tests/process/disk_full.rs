@@ -303,7 +303,7 @@ fn write_dropped_for_lack_of_space_is_never_reported_as_successful() {
 }
 
 /// The torture test's full disk under its queued writes: the suspected cause of the row that was
-/// lost with seed 900752134. See `src/manual/tests.md`.
+/// lost with seed 900752134.
 #[test]
 fn awaited_queued_rows_survive_a_full_disk() {
     for nodes in [1, 3] {
