@@ -155,6 +155,7 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         follow::serve(&link, follow_messages).boxed(),
         write::serve(&link, write_messages).boxed(),
         lease::serve(&link, lease_requests).boxed(),
+        lease::record_file(&link).boxed(),
         send_heartbeats(&link).boxed(),
         watch_leadership(&link).boxed(),
         stop_after_transaction(&link, request.stop).boxed(),

@@ -182,6 +182,27 @@ async fn acquire(
     Ok(mounts.settings.get().mount_lease)
 }
 
+/// Records the file name of a holder that took the lease before the upgrade was finalized. This
+/// runs beside the renewals, because a commit may fail, or wait for the write lock.
+pub(super) async fn record_file(link: &Link<'_>) -> Result<Infallible, Disconnect> {
+    let mounts = link.mounts;
+    let change = Change::MountFile(link.file);
+    if !link.is_control || link.file.is_none() {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        let is_holder = mounts.settings.get().mount_lease.holder == Some(link.id.0);
+        let is_missing = mounts.is_finalized() && !mounts.settings.includes(change);
+        if is_holder && is_missing && link.may_write() {
+            match mounts.settings_leader.commit(change, WRITE_TIMEOUT).await {
+                Ok(()) => tracing::info!("recorded the file name of the application"),
+                Err(_) => tokio::time::sleep(WRITE_TIMEOUT).await,
+            }
+        }
+    }
+}
+
 async fn release(link: &Link<'_>) -> Result<(), LeaderError> {
     let mounts = link.mounts;
     let _changing = mounts.tenure.lock().await;

@@ -7,6 +7,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::mount::{self, Mount};
 use wal_tests::process::{self, run};
 use wal_tests::third_party::copy;
 use wal_tests::{databases, marked, scratch};
@@ -122,7 +123,28 @@ fn file_is_one_transaction_until_the_upgrade_is_finalized() {
     let (error, count) = load(300);
     assert_contains(&error, "members finalize");
     assert_eq!(count, json!([[100]]));
+    let holder = Mount::is_available().then(|| {
+        let mut holder = Mount::prepare(&cluster.addresses(), &[], &["sleep", "600"]);
+        holder.spawn();
+        holder.wait_log("started the command");
+        holder
+    });
     printed(&run(&["members", "finalize", "-yes", "-host", host])).unwrap();
+    // An application that runs through the finalization claims the database too.
+    if let Some(mut holder) = holder {
+        mount::wait("the claim", || {
+            cluster.log_text(0).contains("recorded the file name")
+        });
+        holder.stop();
+        let mut other = Mount::prepare(&cluster.addresses(), &[], &["true"]);
+        let path = other.file("other").display().to_string();
+        other
+            .command_line
+            .splice(6.., [path, "--".into(), "true".into()]);
+        other.spawn();
+        assert!(!other.wait_end().success());
+        assert_contains(&other.log_text(), "another file name");
+    }
     assert_eq!(load(300).1, json!([[300]]));
 }
 
