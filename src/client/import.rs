@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use archive::SourceFile;
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use wal::ClusterId;
+use wal::{ClusterId, Settings};
 
 use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
@@ -105,14 +105,19 @@ pub(crate) fn load(
     file: &Path,
     tables: Option<&str>,
     replace: bool,
-    identity: Option<ClusterId>,
+    archived: Option<&Settings>,
 ) -> Result<Value, ClientError> {
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
         query = format!("{query}&tables={}", percent_encode(tables));
-    } else if let Some(ClusterId(identity)) = identity {
-        query = format!("{query}&identity={identity}");
+    } else if let Some(archived) = archived {
+        if let Some(ClusterId(identity)) = archived.identity {
+            query = format!("{query}&identity={identity}");
+        }
+        if let Some(file) = archived.mount_file {
+            query = format!("{query}&mount_file={file}");
+        }
     }
     let is_additive = !replace && tables.is_none();
     let (node, notices) = upload(cluster, &format!("/db/load{query}"), file, is_additive)?;

@@ -8,7 +8,7 @@ use archive::{
     windows_json,
 };
 use serde_json::{Value, json};
-use wal::ClusterId;
+use wal::Settings;
 
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
 use crate::cluster::Cluster;
@@ -116,8 +116,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&catalog, timeline, target, &file)?;
     let tables = flags.tables.as_deref();
-    let identity = restored.settings.identity;
-    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, identity)?;
+    let archived = Some(&restored.settings);
+    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, archived)?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
     }
@@ -261,7 +261,7 @@ pub(crate) fn load_backup(
     file: &Path,
     tables: Option<&str>,
     is_confirmed: bool,
-    identity: Option<ClusterId>,
+    archived: Option<&Settings>,
 ) -> Result<Value, ClientError> {
     import::check(file)?;
     let mut replace = is_confirmed;
@@ -274,5 +274,5 @@ pub(crate) fn load_backup(
         confirm(false, &format!("The restore will overwrite {existing}."))?;
         replace = true;
     }
-    import::load(cluster, file, tables, replace, identity)
+    import::load(cluster, file, tables, replace, archived)
 }

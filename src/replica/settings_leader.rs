@@ -85,7 +85,7 @@ impl SettingsLeader {
         ) {
             self.consensus.leading().ok_or(LeaderError::NotLeader)?;
             // The identity follows a load at once, before `-auto-restore` has noticed that.
-            if !matches!(request, SettingsRequest::Identity(_)) {
+            if !matches!(request, SettingsRequest::Identity(..)) {
                 self.restore.check_restored()?;
             }
         }
@@ -93,9 +93,13 @@ impl SettingsLeader {
             SettingsRequest::Report => {}
             SettingsRequest::FinalizeUpgrade => self.finalize_upgrade(timeout).await?,
             SettingsRequest::AdoptClusterVersion => self.adopt_cluster_version().await?,
-            SettingsRequest::Identity(id) => {
-                self.commit(Change::Identity(ClusterId(id)), timeout)
-                    .await?;
+            SettingsRequest::Identity(id, file) => {
+                if let Some(id) = id.map(ClusterId) {
+                    self.commit(Change::Identity(id), timeout).await?;
+                }
+                if file.is_some() && self.settings.get().mount_file.is_none() {
+                    self.commit(Change::MountFile(file), timeout).await?;
+                }
             }
             SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,

@@ -108,11 +108,11 @@ async fn adopt_identity(
     caller: Option<Credentials>,
     served: SqlResponse,
 ) -> Result<SqlResponse, RequestError> {
-    if let Some(Ok(identity)) = parameters.text("identity").map(str::parse)
-        && served.reply.errors().next().is_none()
-    {
+    let identity: Option<u128> = parameters.text("identity").and_then(|it| it.parse().ok());
+    let file: Option<u64> = parameters.text("mount_file").and_then(|it| it.parse().ok());
+    if (identity.is_some() || file.is_some()) && served.reply.errors().next().is_none() {
         let admin = server.database.admin();
-        let adopting = admin.adopt_identity(identity, parameters.timeout, caller);
+        let adopting = admin.adopt_identity(identity, file, parameters.timeout, caller);
         adopting.await.map_err(|error| {
             RequestError::Unknown(format!(
                 "the data was loaded, but mounts may need -rebind: {error}"

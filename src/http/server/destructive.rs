@@ -33,7 +33,9 @@ pub(crate) fn validate(
     parameters: &Parameters,
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
-        Endpoint::Load => "tables, replace, timeout, redirect, pretty, timings, identity",
+        Endpoint::Load => {
+            "tables, replace, timeout, redirect, pretty, timings, identity, mount_file"
+        }
         Endpoint::Boot | Endpoint::Finalize | Endpoint::Promote | Endpoint::SetCapture(_) => {
             "timeout"
         }

@@ -19,6 +19,7 @@ use runtime::blocking::blocking;
 use runtime::requests::RequestError;
 use runtime::status::CheckpointResult;
 use transport::BoxFuture;
+use wal::ClusterVersion;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
 /// two variants.
@@ -190,21 +191,22 @@ impl<'a> Admin<'a> {
         })
     }
 
-    /// Gives the default database the identity of the archived state that was loaded into it. Has
-    /// no effect on a named database, or before the upgrade is finalized.
+    /// Gives the database the identity and the application's file name of the archived state that
+    /// was loaded into it. A named one keeps its identity. Has no effect before the finalization.
     ///
     /// # Errors
     ///
     /// See [`RequestError`].
     pub fn adopt_identity(
         self,
-        identity: u128,
+        identity: Option<u128>,
+        mount_file: Option<u64>,
         timeout: Duration,
         caller: Option<Credentials>,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
-            if self.slot.replica()?.store.settings.get().identity.is_some() {
-                let work = Operation::Settings(SettingsRequest::Identity(identity));
+            if self.slot.replica()?.group.consensus.cluster_version() >= ClusterVersion::V0_5 {
+                let work = Operation::Settings(SettingsRequest::Identity(identity, mount_file));
                 run_on_leader(self.slot, work, timeout, caller).await?;
             }
             Ok(())

@@ -90,8 +90,8 @@ pub(crate) enum SettingsRequest {
     FinalizeUpgrade,
     /// Adopt the cluster version that the leader has just committed. Every member serves this.
     AdoptClusterVersion,
-    /// Adopt the identity of the archived state that was just loaded. Needs cluster version 0.5.
-    Identity(u128),
+    /// Adopt the identity and the `mount_file` of a loaded archive. Needs cluster version 0.5.
+    Identity(Option<u128>, Option<u64>),
 }
 
 /// The state of the member that has served a [`SettingsRequest`].
@@ -220,7 +220,7 @@ impl Operation {
                 RequestKind::Unified => (&[Query, Execute], "Request"),
             },
             Self::ExecuteAll(_) => (&[Execute], "Execute"),
-            Self::Load { .. } | Self::Settings(SettingsRequest::Identity(_)) => (&[Load], "load"),
+            Self::Load { .. } | Self::Settings(SettingsRequest::Identity(..)) => (&[Load], "load"),
             Self::ReadIndex(purpose) => match purpose {
                 ReadPurpose::Backup => (&[Backup], "backup"),
                 ReadPurpose::Query | ReadPurpose::WeakQuery => (&[Query], "query"),

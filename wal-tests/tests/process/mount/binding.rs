@@ -206,6 +206,7 @@ fn identity_outlasts_restores_and_recoveries() {
         let status = process::run(&["status", "-host", &hosts[0]]).stdout;
         !status.is_empty() && !String::from_utf8_lossy(&status).contains("since the restore")
     });
+    assert_runs(&mut Mount::prepare(&hosts, &[], &["true"]));
     increment(both, &["a", "default"]);
 
     let arguments = fixture.cluster.arguments(0);
@@ -214,8 +215,9 @@ fn identity_outlasts_restores_and_recoveries() {
     assert_refused(with(idle, "MNT -- true"), OTHER);
     let restored = process::run(&["restore", "-host", &hosts[0], archive]);
     assert!(restored.status.success(), "{restored:?}");
-
     let cluster = &mut fixture.cluster;
+    cluster.wait_problem(0, "mount_lease", &["since the restore"]);
+
     cluster.stop(0);
     cluster.move_node(0);
     let peers = json!([{ "id": "node1", "address": cluster.flag(0, "-raft-addr") }]);
