@@ -46,6 +46,10 @@ use store::writer_thread::WriterHandle;
 use transport::BoxFuture;
 use wal::ClusterVersion;
 
+/// The file name after `-rebind`: the database has an application, which may use any name. No
+/// checksum has this value, because they have 32 bits.
+const ANY_FILE: u64 = u64::MAX;
+
 /// A mount's connection to this node.
 pub struct MountRequest {
     /// The mount's user.
@@ -169,7 +173,9 @@ impl Mounts {
         let settings = self.settings.get();
         let has_data = self.restore.header_page_count() > 1;
         let current = self.mount_registry.holder_file(settings.mount_lease);
-        current.or(settings.mount_file.filter(|_| has_data))
+        current.or(settings
+            .mount_file
+            .filter(|file| has_data && *file != ANY_FILE))
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
-use super::{MountRequest, Mounts, follow, lease, write};
+use super::{ANY_FILE, MountRequest, Mounts, follow, lease, write};
 use crate::mount_registry::ConnectedMount;
 use crate::settings_leader::WRITE_TIMEOUT;
 use consensus::recover_cluster::recovered_from;
@@ -55,7 +55,7 @@ impl Mounts {
         }
         let lease = self.settings.get().mount_lease;
         if request.rebinds && may_write && self.mount_registry.holder_file(lease).is_none() {
-            let change = Change::MountFile(None);
+            let change = Change::MountFile(self.settings.get().mount_file.and(Some(ANY_FILE)));
             self.settings_leader.commit(change, WRITE_TIMEOUT).await?;
         }
         let (output, mut frames) = Output::new();

@@ -217,6 +217,11 @@ fn identity_outlasts_restores_and_recoveries() {
     assert!(restored.status.success(), "{restored:?}");
     let cluster = &mut fixture.cluster;
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);
+    // After a rebind the database is still claimed, so a new path needs no -create.
+    let [renamed, standby] = &mut [(); 2].map(|()| Mount::prepare(&hosts, &[], &[]));
+    refuse_and_rebind(with(renamed, "MNT/other.db -- true"), "another file name");
+    cluster.wait_problem(0, "mount_lease", &["since the restore"]);
+    assert_runs(with(standby, "MNT/other.db -- true"));
 
     cluster.stop(0);
     cluster.move_node(0);
