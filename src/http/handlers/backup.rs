@@ -121,8 +121,13 @@ async fn send(
     };
     // The node decides this, because a user with only the permission `backup` cannot find it out.
     if parameters.flag("implicit") && backup.is_empty && server.record.is_none() {
-        let named = server.host.databases().list().await;
-        if !named.is_ok_and(|named| named.iter().all(|record| record.deleted_at.is_some())) {
+        let named = match server.host.databases().list().await {
+            Ok(named) => named,
+            Err(error) => {
+                return respond::text(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
+            }
+        };
+        if named.iter().any(|record| record.deleted_at.is_none()) {
             return respond::text(StatusCode::BAD_REQUEST, EMPTY_DEFAULT);
         }
     }
