@@ -149,6 +149,7 @@ pub(crate) fn samples() -> Vec<Sample> {
 /// An encoded message for an entry of `MESSAGES`. bincode writes a small integer as one byte, and
 /// prefixes strings and lists with their length. The response to a call starts with 0, or with 1
 /// if it is a rejection.
+#[expect(clippy::too_many_lines, reason = "one arm for each message")]
 fn peer_message(name: &str) -> Vec<u8> {
     let member = || [string("n"), string("a:1"), string("a:2"), vec![0]].concat();
     let append_frame = [vec![75], vec![0; 74]].concat();
@@ -162,6 +163,7 @@ fn peer_message(name: &str) -> Vec<u8> {
         | "samples request"
         | "remains request"
         | "hasusers request"
+        | "logend request"
         | "synctime request"
         | "appliedindex request"
         | "currentvote request" => Vec::new(),
@@ -209,6 +211,9 @@ fn peer_message(name: &str) -> Vec<u8> {
             [vec![0, 1, 0, 1, 9, 1, 7, 1, 6], string("n"), string("h:2")].concat()
         }
         "hasusers response" => vec![0, 1],
+        "logend response" => vec![0, 1, 2, 9, 4],
+        "hascommit request" => vec![2, 9, 4, 7, 8, 2, 9, 5, 3, 9, 1, 0],
+        "hascommit response" => vec![0, 1, 1],
         "synctime response" => vec![0, 1, 9, 2, 0],
         "logpage request" => vec![4, 9],
         "logpage response" => [vec![0, 4, 5, 1, 5], string("delta")].concat(),
