@@ -224,10 +224,13 @@ impl Scrubber {
         found: &mut Vec<String>,
     ) -> Result<(), ScrubError> {
         let page_check = Arc::clone(page_check);
-        let is_suspect =
-            move |dir: &Path| CheckpointRecord::verify(dir).is_err() || page_check.is_unlinked();
-        // A running checkpoint looks the same, so the writer thread decides.
-        if self.in_dir(is_suspect).await {
+        let is_unlinked = self.in_dir(move |_: &Path| page_check.is_unlinked()).await;
+        if is_unlinked {
+            // The repair reopens the replica, which may cancel this scrub before the reply arrives.
+            found.push("the database file or its WAL was deleted or replaced".to_owned());
+        }
+        // A running checkpoint looks like a corrupt record, so the writer thread decides.
+        if is_unlinked || self.in_dir(CheckpointRecord::verify).await.is_err() {
             let (done, repaired) = oneshot::channel();
             self.writer_thread.submit(Job::RepairFiles { done });
             let repaired = repaired.await.map_err(|_| ScrubError::NotOpen)?;

@@ -481,7 +481,7 @@ impl<'a> Checkpointer<'a> {
     }
 
     /// Saves a new record if the last one or its page hashes are unusable, and puts database files
-    /// back that were deleted, after which the replica reopens. Returns what was wrong.
+    /// back that were deleted, after which the replica reopens. Returns the record's defect.
     pub(super) fn repair_files(&mut self, open: &mut Open) -> Result<Vec<String>, Error> {
         let mut found = Vec::new();
         self.recorder.wait();
@@ -506,7 +506,6 @@ impl<'a> Checkpointer<'a> {
             let finding = "the database file or its WAL was deleted or replaced";
             tracing::warn!("{finding}; restoring it from the open file");
             page_check.relink()?;
-            found.push(finding.to_owned());
             self.health.reopen(finding);
         }
         Ok(found)
