@@ -88,12 +88,18 @@ fn sleeping_replica_is_small_and_serves_a_lagging_one() {
             is_small.then_some(()).ok_or(format!("{bytes} bytes"))
         });
     };
+    // The tail of the log remains for as long as a member is missing.
     for node in [0, 1] {
-        wait_small(&mut cluster, node);
+        let dir = replica_dir(&cluster, node, &record);
+        cluster.wait("the replica to sleep with its tail", |_| {
+            let bytes = overhead_bytes(&dir);
+            let has_tail = bytes > 1 << 20 && !dir.join("db.sqlite-shm").exists();
+            has_tail.then_some(()).ok_or(format!("{bytes} bytes"))
+        });
     }
     restart(&mut cluster, &[2]);
     wait_stored(&mut cluster, 2, &record, "compacted");
-    wait_small(&mut cluster, 2);
+    (0..3).for_each(|node| wait_small(&mut cluster, node));
 
     // Waking saves no checkpoint record, so this recovery starts from the mark of a clean close.
     insert(&cluster, 2, "acme", "crashed");
