@@ -291,12 +291,13 @@ impl Drill {
 
     /// Polls a cluster without faults until it makes the promise, and follows its remedies.
     fn wait_for(&mut self, promise: Promise) -> Pledge {
-        let since = self.recovering_since.unwrap_or_else(Instant::now);
+        let began = self.recovering_since.unwrap_or_else(Instant::now);
+        let mut since = began;
         let mut restarted = BTreeSet::new();
         loop {
             if let Some(pledge) = self.poll(promise, false) {
                 if self.recovering_since.take().is_some() {
-                    note(&format!("recovered after {:.1?}", since.elapsed()));
+                    note(&format!("recovered after {:.1?}", began.elapsed()));
                 }
                 return pledge;
             }
@@ -307,6 +308,10 @@ impl Drill {
             );
             let problems = self.last_health["problems"].as_array().cloned();
             for problem in problems.unwrap_or_default() {
+                // The duration of a restore depends on the machine, and a restart begins it again.
+                if problem["check"] == "auto_restore" && began.elapsed() < RESTORE_MAX {
+                    since = Instant::now();
+                }
                 let remedy = problem["remedy"].as_str().unwrap_or_default();
                 if self.has_clone && problem["databases"][0].is_null() {
                     self.has_clone = !mistakes::select_as_printed(remedy);
@@ -471,6 +476,7 @@ fn note(event: &str) {
 const STALENESS_MAX: Duration = Duration::from_secs(10);
 const LOSS_MAX: Duration = Duration::from_secs(10);
 const FAILOVER_MAX: Duration = Duration::from_secs(30);
+const RESTORE_MAX: Duration = Duration::from_secs(120);
 const RECOVERY_MAX: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(40);

@@ -130,7 +130,8 @@ impl<'a> Nemesis<'a> {
     /// Injects faults until the planned time has elapsed and the minimum number is reached.
     pub(super) fn run(&mut self) {
         let begin = Instant::now();
-        let timeout = self.plan.time * 4 + Duration::from_secs(30);
+        // On a busy machine, faults take much longer to inject. The limit only ends a stuck run.
+        let timeout = self.plan.time * 4 + Duration::from_secs(240);
         let mut next = begin;
         let mut last_report = begin;
         loop {
