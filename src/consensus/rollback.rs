@@ -10,6 +10,8 @@
 //!
 //! The leader cannot tell once it has purged that part of its log. The empty file
 //! `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit again.
+//! Without a finding, a replica follows a leader that cannot tell or repeatedly does not respond.
+//! Neither rule applies before the upgrade from 0.4 is finalized.
 
 use std::fs;
 use std::path::PathBuf;
