@@ -94,7 +94,7 @@ fn draining_node_gets_no_leadership() {
         });
         assert_stays(&cluster, old);
         cluster.join(draining);
-        // The drain lapses, because nobody removes the node.
+        // The drain expires, because the test does not remove the node.
         sleep(PROMISED * 2);
         assert_takes_over(&cluster, preferred);
     });
