@@ -458,7 +458,14 @@ components:
                     fallbacks: {type: object, additionalProperties: {type: integer}}}
                   additionalProperties: {type: number}
     History:
-      description: One point for each `every_s` seconds.
+      description: >-
+        One point for each `every_s` seconds, which end at the Unix time `at`. `read_requests` and
+        `write_requests` count the node's SQL requests over HTTP for all databases, and
+        `read_ms_p50`, `read_ms_p99`, `write_ms_p50` and `write_ms_p99` are their latency, or null
+        without requests. `errors` counts the requests that failed or had a failed statement.
+        `writes` (commits), `lag_entries` (the largest among reachable members) and `data_bytes`
+        (with the log) describe the default database. `memory_bytes` is the resident memory, and
+        `free_bytes` the free disk space. `points` is null for a member that does not respond.
       content:
         application/json:
           schema:
