@@ -1,5 +1,5 @@
 //! `GET /wallaby/history`: each node's metrics for the last 15 minutes, for the console's charts.
-//! `wallaby help endpoints` describes the fields.
+//! `/openapi.yaml` describes the fields.
 
 use std::array;
 use std::sync::atomic::{AtomicU32, Ordering};
