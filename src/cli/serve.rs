@@ -350,7 +350,7 @@ const SMALL_MACHINE_CPUS: usize = 4;
 /// File descriptors reserved for the log, the database, its readers and peer connections.
 /// Named databases may take half.
 const RESERVED_DESCRIPTORS: usize = 512;
-/// A named database needs 10, and each further reader 2. The reader threads are shared.
+/// A named database needs 11, and each further reader 2. The reader threads are shared.
 const DESCRIPTORS_PER_DATABASE: usize = 14;
 /// A named database needs 2, which leaves half of the limit to the rest of the process.
 const THREADS_PER_DATABASE: usize = 4;

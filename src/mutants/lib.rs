@@ -133,6 +133,12 @@ pub enum Bug {
     UnarchivedCommitsIgnored,
     /// The status omits a hung, slow or full disk.
     DiskProblemIgnored,
+    /// A replica that was killed takes its last commit for undecided.
+    CommitHintIgnored,
+    /// A leader that has purged its log is followed, whatever its history.
+    PurgedHistoryTrusted,
+    /// A leader that does not respond to the comparison of histories is followed.
+    SilentLeaderTrusted,
     /// A replica that an open peer awaits may not exceed the limit, so full nodes deadlock.
     ReserveWithheld,
     /// A replica that fails while it closes counts as clean.
@@ -143,7 +149,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 57] = [
+    pub const ALL: [Self; 60] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -198,6 +204,9 @@ impl Bug {
         Self::LostReplicaCounted,
         Self::UnarchivedCommitsIgnored,
         Self::DiskProblemIgnored,
+        Self::CommitHintIgnored,
+        Self::PurgedHistoryTrusted,
+        Self::SilentLeaderTrusted,
         Self::ReserveWithheld,
         Self::FailedCloseIgnored,
         Self::FailedReplicaTrusted,
@@ -268,6 +277,9 @@ impl Bug {
                 ("wallaby_host", "model_keeps_its_invariants")
             }
             Self::DiskProblemIgnored => ("nightly", "drill::promises_hold_with_hung_disk"),
+            Self::CommitHintIgnored => ("process", "killed_node_keeps_its_only_newer_commit"),
+            Self::PurgedHistoryTrusted => ("process", "purged_log_does_not_hide"),
+            Self::SilentLeaderTrusted => ("process", "new_addresses_do_not_hide"),
         }
     }
 

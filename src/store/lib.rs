@@ -25,7 +25,7 @@
 //! | `disk_watch`, `watched_files` | detecting a hung disk |
 //! | `directory_probe` | noticing a data directory that is gone or read-only |
 //! | `data_dir`, `identity`, `members` | node identity and membership |
-//! | `recovery`, `redo_start`, `replay` | crash recovery |
+//! | `recovery`, `redo_start`, `replay`, `commit_hint` | crash recovery |
 //! | `reply_cache` | cached replies for idempotency keys |
 //! | `commit_clock`, `settings` | commit timestamps and replicated settings |
 //! | `stages`, `traced` | write metrics and tracing |
@@ -41,6 +41,7 @@ pub mod applied_state;
 pub mod apply;
 mod chunks;
 mod commit_clock;
+mod commit_hint;
 pub mod data_dir;
 pub mod directory_probe;
 pub mod disk_space;

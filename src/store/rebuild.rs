@@ -359,7 +359,7 @@ pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
 
 pub(crate) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
-const QUARANTINED_FILES: [&str; 12] = [
+const QUARANTINED_FILES: [&str; 13] = [
     "log",
     "checkpoint",
     "pages.hash",
@@ -368,6 +368,7 @@ const QUARANTINED_FILES: [&str; 12] = [
     "db.sqlite-wal",
     "db.sqlite-shm",
     crate::settings::FILE,
+    crate::commit_hint::FILE,
     crate::spool::INSTALLING,
     crate::spool::INSTALLING_MANIFEST,
     crate::scrub_files::SCRUBBED,

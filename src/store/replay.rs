@@ -4,6 +4,7 @@ use openraft::EntryPayload;
 
 use crate::applied_state::AppliedLogState;
 use crate::chunks::{StagedChunks, all_pages, first_hash};
+use crate::commit_hint;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use pages::{Change, Redo};
@@ -25,7 +26,7 @@ pub(crate) struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays every entry after the checkpoint record, up to the durable commit index.
+    /// Replays every entry after the checkpoint record, up to the last known commit.
     pub(crate) fn run(
         &mut self,
         log: &Log,
@@ -36,7 +37,8 @@ impl Replay<'_> {
         let committed = log.committed().map_or(0, |committed| committed.index);
         let last = log.last().filter(|_| options.is_salvaged);
         let committed = last.map_or(committed, |last| last.index);
-        let upto = committed.max(self.covered);
+        let hinted = commit_hint::index(&options.data_dir, log).unwrap_or(0);
+        let upto = committed.max(self.covered).max(hinted);
         let applied = self.state.fence.last_applied;
         let mut next = applied.map_or(0, |applied| applied.index + 1);
         let mut redone = 0_u64;

@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use crate::chunks::StagedChunks;
+use crate::commit_hint::CommitHint;
 use crate::gate::GateState;
 use crate::in_flight::InFlight;
 use crate::proposer::Ticket;
@@ -215,6 +216,7 @@ struct WriterThread<'a> {
     submissions: SubmitRunner<'a>,
     storage: Storage<'a>,
     checkpointer: Checkpointer<'a>,
+    commit_hint: CommitHint<'a>,
     write_lock: WriteLock<'a>,
     /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
     snapshot_requested_at: Option<Instant>,
@@ -233,6 +235,7 @@ impl<'a> WriterThread<'a> {
             batches: BatchRunner::new(setup),
             submissions: SubmitRunner::new(setup),
             checkpointer: Checkpointer::new(setup),
+            commit_hint: CommitHint::new(&setup.options.data_dir, &setup.applied_state, &setup.log),
             storage,
             write_lock: WriteLock::new(setup),
             snapshot_requested_at: None,
@@ -458,8 +461,10 @@ impl<'a> WriterThread<'a> {
         Ok(())
     }
 
-    /// Takes one short step if a checkpoint is due and no transaction holds the connection.
+    /// Follows each job that may have committed. Takes one short step if a checkpoint is due and no
+    /// transaction holds the connection.
     fn checkpoint_when_due(&mut self) {
+        self.commit_hint.update();
         if let Some(open) = self.storage.get_mut()
             && !self.write_lock.is_held()
         {
@@ -507,6 +512,7 @@ impl<'a> WriterThread<'a> {
         self.pinned_snapshots.revoke();
         self.checkpointer.wait_for_disk();
         self.storage.close();
+        self.commit_hint.close();
     }
 }
 
