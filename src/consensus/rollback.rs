@@ -8,10 +8,11 @@
 //! * Before a replica follows its first leader, or receives a snapshot, it asks whether the leader
 //!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
 //!
-//! The leader cannot tell once it has purged that part of its log. The empty file
-//! `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit again.
-//! Without a finding, a replica follows a leader that cannot tell or repeatedly does not respond.
-//! Neither rule applies before the upgrade from 0.4 is finalized.
+//! The leader answers from its log, or else from its [`VersionVector`](wal::VersionVector). It
+//! cannot tell if the commit is older than both, or if it runs release 0.4, and is then followed.
+//! The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit.
+//!
+//! No rule can protect an entry that the replica does not know to be committed.
 
 use std::fs;
 use std::path::PathBuf;
@@ -27,6 +28,7 @@ use crate::consensus::Consensus;
 use crate::peers::addresses::Addresses;
 use crate::peers::wire::{WireLogId, WireVote};
 use crate::raft::agree;
+use mutants::Bug;
 use pages::{DiskTarget, disk_call};
 use raft_log::log::Log;
 use raft_log::{Entry, LogId, Vote, log_id_of};
@@ -40,7 +42,8 @@ use store::applied_state::AppliedStateTracker;
 use store::hash_chain::HashChain;
 use store::identity::write_durably;
 use store::open::Store;
-use transport::{Endpoint, Peer, PeerReplica};
+use store::settings::SettingsStore;
+use transport::{Endpoint, Peer, PeerReplica, ProtocolVersion};
 use wal::{ClusterVersion, DeltaHeader};
 
 /// Asks a voter for the last entry of its log. A voter that cannot stand for election has none.
@@ -66,6 +69,8 @@ struct Commit {
     id: WireLogId,
     hash: u128,
     time_us: u64,
+    /// The process that has made the commit, if the sender's version vector has it.
+    process: Option<u32>,
 }
 
 impl Commit {
@@ -84,6 +89,7 @@ pub struct RollbackGuard {
     log: Log,
     applied_state: Arc<AppliedStateTracker>,
     hash_chain: Arc<HashChain>,
+    settings: Arc<SettingsStore>,
     dir: PathBuf,
     /// Whether the replica has followed a leader since the process started, or had no commit.
     is_compared: AtomicBool,
@@ -109,6 +115,7 @@ impl RollbackGuard {
             log: store.log.clone(),
             applied_state: Arc::clone(&store.applied_state),
             hash_chain: Arc::clone(&store.hash_chain),
+            settings: Arc::clone(&store.settings),
             dir: env.options.data_dir.clone(),
             is_compared: AtomicBool::new(env.options.has_had_leader || !has_commit),
             has_diverged: AtomicBool::new(false),
@@ -134,7 +141,7 @@ impl RollbackGuard {
             return false;
         }
         let waited = self.first_candidacy.get_or_init(Instant::now).elapsed();
-        if self.is_compared.load(Ordering::Relaxed) || waited > LONGER_LOG_WAIT || !self.can_ask() {
+        if self.is_compared.load(Ordering::Relaxed) || waited > LONGER_LOG_WAIT {
             return true;
         }
         let mut voters = self.consensus.known_members();
@@ -143,8 +150,9 @@ impl RollbackGuard {
             .iter()
             .map(|voter| self.peer(voter.raft_id, &voter.raft_addr));
         // A node that is down must not delay the waking of every named database.
-        let peers =
-            peers.filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats());
+        let peers = peers
+            .filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats())
+            .filter(|peer| can_answer(peer.version()));
         let may_be_longer = peers.map(|peer| async move {
             match call(&peer, &LogEndRequest, CALL_TIMEOUT).await {
                 Ok(end) => end.map(LogId::from) > self.log.last().map(log_id_of),
@@ -168,7 +176,9 @@ impl RollbackGuard {
     /// Asks `leader` for this replica's last commit, and returns whether it may be followed.
     pub(crate) async fn compare_with(&self, sender: &PeerReplica, leader: Vote) -> bool {
         // The vote is read last, so that it is no older than the term that decided the commit.
-        let commit = self.last_commit().filter(|_| self.can_ask());
+        let commit = self
+            .last_commit()
+            .filter(|_| can_answer(sender.host.version));
         let applied = self.applied_state.positions().applied;
         let may_be_deposed = self.log.vote().map(|own| own.leader_id) > Some(leader.leader_id);
         if let Some((commit, applied)) = commit.zip(applied) {
@@ -178,22 +188,50 @@ impl RollbackGuard {
                 leader: leader.into(),
                 may_be_deposed,
             };
-            let peer = self.peer(sender.raft_id, &sender.host.addr.to_string());
-            if let Ok(verdict) = call(&peer, &request, self.consensus.election_timeout()).await {
-                self.failures.store(0, Ordering::Relaxed);
-                if let Some(has_commit) = verdict {
-                    self.set_diverged(!has_commit).await;
+            match self.ask(sender, &request).await {
+                Ok(Some(has_commit)) => self.set_diverged(!has_commit).await,
+                Ok(None) => {}
+                // Raft rejects a deposed leader by itself, and tells it the later term.
+                Err(_) if may_be_deposed => {}
+                Err(error) => {
+                    self.report_failure(&error);
+                    return false;
                 }
-            } else if !may_be_deposed
-                && self.failures.fetch_add(1, Ordering::Relaxed) < FAILURES_MAX
-            {
-                return false;
             }
+            self.failures.store(0, Ordering::Relaxed);
         }
         let may_follow = !self.has_diverged.load(Ordering::Relaxed);
         self.is_compared
             .fetch_or(may_follow && !may_be_deposed, Ordering::Relaxed);
         may_follow
+    }
+
+    async fn ask(
+        &self,
+        leader: &PeerReplica,
+        request: &HasCommitRequest,
+    ) -> Result<Option<bool>, CallError> {
+        let timeout = self.consensus.election_timeout();
+        let recorded = self.peer(leader.raft_id, &leader.host.addr.to_string());
+        match call(&recorded, request, timeout).await {
+            Err(_) if mutants::is(Bug::SilentLeaderTrusted) => Ok(None),
+            // The leader may have joined or moved while this replica was away.
+            Err(CallError::Transport(_)) if recorded.remote().is_none() => {
+                call(&self.endpoint.sender(leader), request, timeout).await
+            }
+            response => response,
+        }
+    }
+
+    /// A single failure is normal when the leader changes.
+    fn report_failure(&self, error: &CallError) {
+        if self.failures.fetch_add(1, Ordering::Relaxed) == FAILURES_REPORTED {
+            tracing::warn!(
+                %error,
+                "this node does not follow the leader until it can connect to it; check that UDP \
+                 passes in both directions, and that -join names a running member"
+            );
+        }
     }
 
     /// Serves [`LogEndRequest`].
@@ -237,7 +275,11 @@ impl RollbackGuard {
         if has_applied && (last_id.index <= id.index || !agree(&last_id, &id)) {
             return Some(sought.is(last_id, last.hash, last.time_us));
         }
-        let entry = self.read(id.index).await?;
+        let Some(entry) = self.read(id.index).await else {
+            let vector = self.settings.version_vector();
+            let has_commit = vector.has_commit(sought.process?, id.index);
+            return has_commit.filter(|_| !mutants::is(Bug::PurgedHistoryTrusted));
+        };
         let EntryPayload::Normal(payload) = entry.payload else {
             return Some(false);
         };
@@ -258,17 +300,13 @@ impl RollbackGuard {
             .peer(&self.addresses.of(id, fallback_addr), Some(id))
     }
 
-    /// Release 0.4 knows neither request.
-    fn can_ask(&self) -> bool {
-        self.consensus.cluster_version() >= ClusterVersion::V0_5
-    }
-
     fn last_commit(&self) -> Option<Commit> {
         let position = self.applied_state.positions().data?;
         Some(Commit {
             id: log_id_of(position).into(),
             hash: self.hash_chain.hash_after(position)?.0,
             time_us: self.applied_state.clock.last().0,
+            process: self.settings.version_vector().process_at(position.index),
         })
     }
 
@@ -297,6 +335,11 @@ impl RollbackGuard {
     }
 }
 
+/// Release 0.4 knows neither request.
+fn can_answer(peer: ProtocolVersion) -> bool {
+    peer >= ProtocolVersion::required_by(ClusterVersion::V0_5)
+}
+
 const CAUSE: &str = "The node and its leader have different histories, so the node does not \
     follow. A majority of the voters was probably started from old copies of their volumes.";
 const REMEDY: &str = "Stop all nodes. Move the data directories that came from old copies aside; \
@@ -307,6 +350,5 @@ const REMEDY: &str = "Stop all nodes. Move the data directories that came from o
 const LONGER_LOG_WAIT: Duration = Duration::from_secs(3);
 /// The nodes of a group that wakes begin to open their replicas at almost the same time.
 const OPENING_WAIT: Duration = Duration::from_millis(250);
-/// A replica that has missed a change of the leader's address learns it only by following.
-const FAILURES_MAX: u32 = 5;
+const FAILURES_REPORTED: u32 = 20;
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);

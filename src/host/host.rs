@@ -1,6 +1,7 @@
 //! Starts and stops a host, and opens and closes its databases.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -347,6 +348,8 @@ async fn open_default(
     let attaching = Arc::clone(&health);
     let readers = ReaderThreads::start(config.readers, move || attaching.attach_thread());
     let budgets = HostBudgets::new(&config);
+    let process = getrandom::u32().map_err(std::io::Error::other);
+    let process = process.map_err(Error::io("generate a random number"))?;
     let mut resources = Resources {
         on_open: replica::Slot::start_cluster_tasks,
         endpoint: listen(&config, &claimed)?,
@@ -358,6 +361,7 @@ async fn open_default(
         counters: Arc::default(),
         statistics: Arc::default(),
         traced: Arc::default(),
+        next_epoch: Arc::new(AtomicU64::new(u64::from(process) << 32)),
         health,
     };
     let default = registry.fill(id, claimed, &resources).await?;

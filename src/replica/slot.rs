@@ -17,7 +17,7 @@ pub(crate) mod state;
 mod supervisor;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -68,6 +68,8 @@ pub struct Resources {
     pub counters: Arc<Counters<NodeCounter>>,
     /// The spans of traced batches, which outlive a database that falls asleep.
     pub traced: Arc<TracedStages>,
+    /// The epoch of the next opening. Its upper half is random, and identifies the process.
+    pub next_epoch: Arc<AtomicU64>,
     /// The state of the host's threads.
     pub health: Arc<HostHealth>,
     /// Called after each opening of the replica, including a reopening.

@@ -48,7 +48,7 @@ pub struct Origin {
     pub cluster: ClusterId,
     /// The Raft ID of this replica.
     pub node: u64,
-    /// Random per opening. Distinguishes this replica's entries from those of an earlier one.
+    /// Distinguishes this replica's entries from those of an earlier opening.
     pub epoch: u64,
 }
 

@@ -32,7 +32,7 @@ use runtime::error::{Error, REBUILD};
 use sql::{Capture, CaptureLimits, SecureDelete};
 use wal::{
     CatalogLocation, ClusterId, ClusterVersion, CommitTime, Delta, Departures, MountLease,
-    RestoredFrom, SessionSecret, Settings,
+    RestoredFrom, SessionSecret, Settings, VersionVector,
 };
 
 /// A change to the settings.
@@ -183,6 +183,7 @@ pub struct SettingsStore {
     pub foreign_keys: Arc<AtomicBool>,
     pub(crate) secure_delete: Arc<SecureDelete>,
     committed: watch::Sender<Settings>,
+    version_vector: Mutex<VersionVector>,
     /// The index of the last change, and the settings before it. Locked while publishing.
     replaced: Mutex<(u64, Settings)>,
     proposed: Mutex<Vec<Change>>,
@@ -243,6 +244,7 @@ impl SettingsStore {
             foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
             secure_delete: Arc::default(),
             committed: watch::Sender::default(),
+            version_vector: Mutex::default(),
             replaced: Mutex::default(),
             proposed: Mutex::default(),
             // The file is saved again, because the sync of its directory may have failed.
@@ -263,6 +265,11 @@ impl SettingsStore {
     /// The committed settings. A change is visible shortly before its entry counts as applied.
     pub fn get(&self) -> Settings {
         *self.committed.borrow()
+    }
+
+    /// Summarizes the applied commits. It may be ahead of them, but has only decided ones.
+    pub fn version_vector(&self) -> VersionVector {
+        *self.version_vector.lock()
     }
 
     /// Subscribes to the committed settings.
@@ -346,6 +353,7 @@ impl SettingsStore {
         let metadata = delta.metadata();
         let time = delta.header().time;
         self.clock.observe(time);
+        self.version_vector.lock().record(delta.header(), index);
         // A malformed record is rejected before its entry is appended.
         let carried = Settings::from_metadata(metadata, index).ok().flatten();
         let carried = carried.map(|carried| Settings {
@@ -365,6 +373,7 @@ impl SettingsStore {
     fn install(&self, index: u64, mut settings: Settings) {
         self.clock
             .observe(std::mem::take(&mut settings.last_commit));
+        *self.version_vector.lock() = std::mem::take(&mut settings.version_vector);
         self.publish(index, settings);
     }
 
@@ -375,6 +384,7 @@ impl SettingsStore {
         let is_ahead = replaced.0 > index;
         Settings {
             last_commit: self.clock.last(),
+            version_vector: self.version_vector(),
             ..if is_ahead { replaced.1 } else { self.get() }
         }
     }

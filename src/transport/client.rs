@@ -352,6 +352,11 @@ impl Link {
         self.live().is_some()
     }
 
+    pub(super) fn leads_to(&self, host: &PeerIdentity) -> bool {
+        let remote = self.live().map(|live| live.identity);
+        remote.is_some_and(|remote| (remote.node, remote.cluster) == (host.node, host.cluster))
+    }
+
     pub(super) fn close_if(&self, reason: &[u8], is_outdated: impl Fn(&PeerIdentity) -> bool) {
         let mut state = self.state.lock();
         if let LinkState::Up(live) = &*state

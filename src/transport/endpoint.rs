@@ -26,7 +26,7 @@ use super::rejection_log::RejectionLog;
 use super::reload::CertificateReloader;
 use super::server::{self, Handler};
 use super::sockets::{Resolver, Sockets, SystemSockets};
-use super::stream_header::{GroupId, StreamHeader};
+use super::stream_header::{GroupId, PeerReplica, StreamHeader};
 use super::tls::{BoxError, Security, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::version::VersionRange;
@@ -188,6 +188,25 @@ impl Endpoint {
             .entry(key)
             .or_insert_with(|| Arc::new(Link::new(addr, node)));
         Peer::new(self.inner.clone(), link.clone(), header)
+    }
+
+    /// Returns a handle to the sender of a request, without its advertised address. The handle
+    /// prefers an open connection, because a certificate need not be valid for the source address.
+    #[must_use]
+    pub fn sender(&self, sender: &PeerReplica) -> Peer {
+        let header = StreamHeader {
+            database: self.database,
+            from: self.raft_id,
+            to: Some(sender.raft_id),
+        };
+        let links = self.inner.links.lock();
+        let open = links.values().find(|link| link.leads_to(&sender.host));
+        if let Some(link) = open {
+            return Peer::new(self.inner.clone(), link.clone(), header);
+        }
+        drop(links);
+        self.peer(&sender.host.addr.to_string(), None)
+            .with_header(header)
     }
 
     /// Assigns the node to a cluster. Existing connections whose `PeerIdentity::cluster` would

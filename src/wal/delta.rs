@@ -11,7 +11,7 @@
 //! | 12 | 4 | flags | bit 0: the base position is present; other bits are zero |
 //! | 16 | 16 | cluster | cluster id, never zero |
 //! | 32 | 8 | origin | Raft id of the node that executed the batch |
-//! | 40 | 8 | epoch | random value that the origin process chose at startup |
+//! | 40 | 8 | epoch | identifies the origin's opening; the upper half, its process |
 //! | 48 | 8 | sequence | batch counter of the origin process |
 //! | 56 | 8 | base term | position of the data entry that the batch was executed on; |
 //! | 64 | 8 | base node | all three fields are zero if there is no base |
@@ -118,8 +118,8 @@ pub struct DeltaHeader {
     pub cluster: ClusterId,
     /// The Raft id of the node that executed the batch.
     pub origin: u64,
-    /// A random value that the origin process chose at startup. Together with `sequence`, it lets a
-    /// node recognize its own deltas.
+    /// Identifies the opening of the origin's replica. Together with `sequence`, it lets a node
+    /// recognize its own deltas. From release 0.5, all openings in a process share the upper half.
     pub epoch: u64,
     /// The batch counter of the origin process.
     pub sequence: u64,

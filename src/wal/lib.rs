@@ -33,6 +33,7 @@ mod page;
 pub mod patch;
 mod position;
 mod settings;
+mod version_vector;
 mod walker;
 
 pub use delta::{Chunk, Delta, DeltaHeader, Encoding, VERSION as DELTA_VERSION};
@@ -51,4 +52,5 @@ pub use settings::{
     CatalogLocation, ClusterVersion, MountLease, RestoredFrom, SessionSecret, Settings,
     SettingsError,
 };
+pub use version_vector::VersionVector;
 pub use walker::{End, Stop, Transaction, TransactionFrame, Transactions, Walker};

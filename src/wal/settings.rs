@@ -24,6 +24,7 @@
 //! | 15 | 1 | `secure_delete`: 1 or 2 |
 //! | 16 | 16 | `identity` |
 //! | 17 | 8 | `mount_file` |
+//! | 18 | 20 to 248 | `version_vector`; see [`VersionVector`] |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -35,6 +36,7 @@ use std::fmt;
 
 use super::departures::Departures;
 use super::position::{ClusterId, CommitTime};
+use super::version_vector::VersionVector;
 
 /// The settings of a database, as of one log entry.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -75,6 +77,8 @@ pub struct Settings {
     pub identity: Option<ClusterId>,
     /// From cluster version 0.5: the checksum of the file name under which a command last ran.
     pub mount_file: Option<u64>,
+    /// Which leaders have made the commits. Like `last_commit`, it is set only in copies.
+    pub version_vector: VersionVector,
 }
 
 /// The oldest release that may run in a cluster. It enables all formats and requests of that
@@ -223,6 +227,7 @@ impl Settings {
             ),
             (16, self.identity.map(|id| id.0.to_le_bytes().to_vec())),
             (17, number(self.mount_file)),
+            (18, self.version_vector.encode()),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -277,6 +282,7 @@ impl Settings {
                 (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
                 (16, _) => settings.identity = Some(ClusterId(id(value)?)),
                 (17, _) => settings.mount_file = Some(number?),
+                (18, _) => settings.version_vector = VersionVector::decode(value).ok_or(invalid)?,
                 (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }

@@ -24,7 +24,9 @@ use crate::record::GroupKey;
 use pages::{CheckpointRecord, DiskTarget, disk_call};
 use replica::scrub_files;
 use runtime::blocking::blocking;
-use wal::{ClusterId, ClusterVersion};
+use transport::ProtocolVersion;
+use wal::ClusterId;
+use wal::ClusterVersion::V0_5;
 
 /// Compares this node's sleeping replicas with the other copies of their databases.
 pub(crate) struct RollbackCheck {
@@ -61,9 +63,8 @@ impl RollbackCheck {
         let records = self.catalog.select(|record| record.nodes.contains(own));
         let keys = Vec::from_iter(records.iter().filter_map(|record| record.key()));
         let commits = self.clean_commits(keys).await;
-        let can_ask = self.nodes.endpoint(HOSTS).cluster_version() >= ClusterVersion::V0_5;
         let mut left = Vec::from_iter(self.nodes.list().0.keys().cloned());
-        left.retain(|peer| can_ask && peer != own);
+        left.retain(|peer| peer != own);
         loop {
             let compared =
                 join_all(left.iter().map(|peer| self.compare_with(peer, &commits))).await;
@@ -91,6 +92,10 @@ impl RollbackCheck {
 
     async fn compare_with(&self, peer: &str, commits: &[(GroupKey, Commit)]) -> Result<()> {
         for page in commits.chunks(PAGE_REPLICAS) {
+            // A node of release 0.4 does not know the request, and compares once it is upgraded.
+            if self.nodes.peer(peer, HOSTS)?.version() < ProtocolVersion::required_by(V0_5) {
+                break;
+            }
             let request = CompareSleepers(page.to_vec());
             self.compare(self.nodes.call(peer, &request, TIMEOUT).await?)
                 .await;

@@ -1,5 +1,6 @@
 //! Builds a replica from recovered files, each part from those before it, and starts its tasks.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use super::Slot;
@@ -50,7 +51,7 @@ impl Slot {
         let origin = Origin {
             cluster,
             node: self.membership.raft_id(),
-            epoch: random_u64()?,
+            epoch: self.resources.next_epoch.fetch_add(1, Ordering::Relaxed),
         };
         let keys = KeyGenerator::new(random_u64()?, random_u64()?);
         let store = Store::open(&env, self.store_resources(), origin, from).await?;

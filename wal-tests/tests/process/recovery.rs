@@ -11,6 +11,8 @@ mod fixture;
 #[cfg(target_os = "linux")]
 mod mistakes;
 mod names;
+#[cfg(target_os = "linux")]
+mod old_snapshots;
 mod random;
 mod runbook;
 mod settings;

@@ -7,23 +7,20 @@ use std::process::Command;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
-use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep, wait_settled};
 use wal_tests::process::run;
-use wal_tests::raw;
 use wal_tests::third_party::copy;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
 use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
 use crate::disk_full::Disk;
 use crate::health::{restart_with, set_flag};
-use crate::rebuild::make_leader;
 
 const SLEEPY: &str = "-database-sleep-after=300ms";
 
 #[track_caller]
-fn command(cluster: &ProcessCluster, arguments: &[&str]) -> String {
+pub(super) fn command(cluster: &ProcessCluster, arguments: &[&str]) -> String {
     printed(&run(&[arguments, &["-host", cluster.address(0)]].concat())).unwrap()
 }
 
@@ -695,164 +692,6 @@ fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
     assert_eq!(printed, "wallaby database recover -all");
     command(&cluster, &["database", "recover", "-all", "-yes"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
-}
-
-const BOTH: [&str; 2] = ["default", "acme"];
-
-/// Exchanges the volumes of the second and the third node with their snapshots.
-fn exchange_volumes(cluster: &mut ProcessCluster) {
-    kill_all(cluster);
-    for dir in [1, 2].map(|node| cluster.data_dir(node)) {
-        let other = dir.with_extension("old");
-        renameat_with(CWD, dir, CWD, other, RenameFlags::EXCHANGE).unwrap();
-    }
-}
-
-/// Has the second node commit more entries than the first node has.
-fn write_elsewhere(cluster: &mut ProcessCluster, name: &str) {
-    let address = at(cluster.address(1), name);
-    let sql = "INSERT INTO t VALUES(random())";
-    for _ in 0..8 {
-        cluster.wait("a write", |it| {
-            match it.client().execute_sql(&address, sql) {
-                Outcome::Completed(response) if response.error().is_none() => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
-    }
-}
-
-/// Returns a stopped cluster in which only the first node has the second row. The databases were
-/// awake during the snapshots, and the priorities favor an old replica.
-fn majority_on_old_snapshots(repeats_term: bool) -> ProcessCluster {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    create(cluster.address(0), "acme");
-    cluster
-        .arguments(1)
-        .insert(0, "-leader-priority=9".to_owned());
-    for row in [1, 2] {
-        for name in BOTH {
-            insert(&mut cluster, name, row);
-            expect_rows(&mut cluster, name, &Vec::from_iter(1..=row));
-        }
-        command(&cluster, &["status", "-wait"]);
-        if row == 2 {
-            break;
-        }
-        for node in [1, 2] {
-            cluster.pause(node);
-            let dir = cluster.data_dir(node);
-            copy(dir, &dir.with_extension("old"));
-            cluster.resume(node);
-        }
-        if repeats_term {
-            kill_all(&mut cluster);
-            start(&mut cluster);
-        }
-    }
-    // A node that is killed may not have recorded that its last entry is committed.
-    cluster.stop(0);
-    exchange_volumes(&mut cluster);
-    cluster
-}
-
-#[test]
-fn majority_on_old_snapshots_catches_up_with_a_running_node() {
-    let mut cluster = majority_on_old_snapshots(false);
-    start(&mut cluster);
-    for name in BOTH {
-        expect_rows(&mut cluster, name, &[1, 2]);
-    }
-    command(&cluster, &["status", "-wait"]);
-    cluster.assert_identical();
-}
-
-#[test]
-fn majority_on_old_snapshots_never_overwrites_a_late_node() {
-    for repeats_term in [false, true] {
-        let mut cluster = majority_on_old_snapshots(repeats_term);
-        [1, 2].into_iter().for_each(|node| cluster.start_node(node));
-        for name in BOTH {
-            write_elsewhere(&mut cluster, name);
-        }
-        cluster.start_node(0);
-        cluster.wait_problem(1, "divergence", &["node1", "old copies", "acme"]);
-        // Without its log, the leader can no longer tell, and sends a snapshot.
-        cluster.stop(0);
-        for node in [1, 2] {
-            let purge = "POST /snapshot?trailing_logs=0";
-            assert_eq!(raw::send(cluster.address(node), purge, "", "").status, 200);
-        }
-        cluster.start_node(0);
-        cluster.wait_problem(0, "divergence", &["node1", "old copies"]);
-        if repeats_term {
-            exchange_volumes(&mut cluster);
-            start(&mut cluster);
-        } else {
-            kill_all(&mut cluster);
-            fixture::write_peers_file(&cluster);
-            cluster.start_node(0);
-            cluster.wait_problem(0, "available", &["acme", "recover -all"]);
-            command(&cluster, &["database", "recover", "-all", "-yes"]);
-        }
-        for name in BOTH {
-            expect_rows(&mut cluster, name, &[1, 2]);
-        }
-        command(&cluster, &["status", "-wait"]);
-    }
-}
-
-#[test]
-fn histories_that_differ_only_in_their_leaders_are_reported() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    insert(&mut cluster, "default", 1);
-    cluster.wait_converged();
-    kill_all(&mut cluster);
-    for dir in [1, 2].map(|node| cluster.data_dir(node)) {
-        copy(dir, &dir.with_extension("old"));
-    }
-    start(&mut cluster);
-    for node in [1, 0] {
-        make_leader(&mut cluster, node);
-    }
-    cluster.wait_converged();
-    cluster.stop(0);
-    exchange_volumes(&mut cluster);
-    [1, 2].into_iter().for_each(|node| cluster.start_node(node));
-    cluster.wait_ready(1);
-    cluster.start_node(0);
-    cluster.wait_problem(1, "divergence", &["node1", "old copies"]);
-}
-
-/// The old replicas elect the preferred node in the same term as the lost history did.
-#[test]
-fn repeated_term_never_overwrites_a_node_that_was_cut_off() {
-    let mut cluster =
-        ProcessCluster::start(3, &Formation::Expect, &["-database-sleep-after", "300ms"]);
-    restart_with(&mut cluster, 1, "-leader-priority", Some("9"));
-    create(cluster.address(0), "acme");
-    let acme = record(cluster.address(0), "acme");
-    let group = format!("databases/{}", acme["group_id"].as_str().unwrap());
-    let dirs = [1, 2].map(|node| cluster.data_dir(node));
-    let dirs = dirs.map(|dir| (dir.join(&group), dir.with_extension("old")));
-    for row in [1, 2] {
-        insert(&mut cluster, "acme", row);
-        wait_asleep(&mut cluster, &acme);
-        wait_settled(&mut cluster);
-        for (dir, snapshot) in dirs.iter().filter(|_| row == 1) {
-            copy(dir, snapshot);
-        }
-    }
-    cluster.pause(0);
-    for (node, (dir, snapshot)) in (1..).zip(&dirs) {
-        cluster.kill(node);
-        renameat_with(CWD, dir, CWD, snapshot, RenameFlags::EXCHANGE).unwrap();
-        set_flag(&mut cluster, node, "-database-sleep-after", Some("1h"));
-        cluster.start_node(node);
-    }
-    write_elsewhere(&mut cluster, "acme");
-    cluster.resume(0);
-    cluster.wait_problem(1, "divergence", &["node1", "old copies", "acme"]);
 }
 
 #[test]

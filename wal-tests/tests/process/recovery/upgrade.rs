@@ -393,7 +393,7 @@ fn assert_same_files(expected: &Path, found: &Path) {
     printed(&output.unwrap()).unwrap();
 }
 
-fn unpack(version: &str) -> scratch::Dir {
+pub(super) fn unpack(version: &str) -> scratch::Dir {
     let dir = scratch::on_disk();
     let file = format!("{}/stored/{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     tar(dir.path(), &["-xzf", &file]);

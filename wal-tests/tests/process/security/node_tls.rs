@@ -4,12 +4,14 @@
 use std::fs;
 use std::time::Duration;
 
-use rcgen::date_time_ymd;
+use rcgen::{SanType, date_time_ymd};
 use serde_json::Value;
 use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::process;
-use wal_tests::scratch;
+use wal_tests::{databases, process, scratch};
+
+use crate::health::set_flag;
+use crate::rebuild::make_leader;
 
 const CREATE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, v)";
 const INSERT: &str = "INSERT INTO t(v) VALUES(randomblob(1000))";
@@ -160,6 +162,37 @@ fn bootstrap_other_cluster(cluster: &mut ProcessCluster, node: usize) {
     cluster.stop(node);
     *cluster.arguments(node) = join;
     cluster.start_node(node);
+}
+
+/// The certificates are not valid for the address from which the new leader's packets come.
+#[test]
+fn returning_node_follows_a_leader_that_it_has_never_known() {
+    let authority = CertificateAuthority::new("authority");
+    let named = authority.issue_as("node", |params| {
+        params.subject_alt_names = vec![SanType::DnsName("localhost".try_into().unwrap())];
+    });
+    let own = files(&authority, &named);
+    let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &own.node_flags());
+    let by_name = |addr: &str| addr.replace("127.0.0.1", "localhost");
+    let first = by_name(cluster.flag(0, "-raft-addr"));
+    for node in 0..4 {
+        let advertised = by_name(cluster.flag(node, "-raft-addr"));
+        set_flag(&mut cluster, node, "-raft-adv-addr", Some(&advertised));
+        set_flag(&mut cluster, node, "-join", (node > 0).then_some(&first));
+    }
+    for node in 0..3 {
+        cluster.start_node(node);
+        cluster.wait_ready(node);
+    }
+    let _ = cluster.wait_converged();
+    cluster.stop(2);
+    cluster.start_node(3);
+    cluster.wait_ready(3);
+    make_leader(&mut cluster, 3);
+    databases::execute(cluster.address(3), "default", CREATE);
+    cluster.start_node(2);
+    cluster.wait_ready(2);
+    cluster.assert_identical();
 }
 
 #[test]
