@@ -189,14 +189,14 @@ impl MembersProgress {
 
     /// Returns whether a member last reported a slow disk.
     pub fn is_disk_slow(&self, id: u64) -> bool {
+        self.has_reported(id, Check::DiskSlow)
+    }
+
+    /// Returns whether `check` has failed in a member's last report.
+    pub(crate) fn has_reported(&self, id: u64, check: Check) -> bool {
         let health = self.reports.lock();
         let report = health.get(&id).and_then(|health| health.report.as_ref());
-        report.is_some_and(|report| {
-            report
-                .problems
-                .iter()
-                .any(|(check, _)| *check == Check::DiskSlow)
-        })
+        report.is_some_and(|report| report.problems.iter().any(|(failed, _)| *failed == check))
     }
 
     /// Returns the other members that replied to the last poll, and whose disks responded.

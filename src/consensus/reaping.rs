@@ -13,8 +13,10 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
+use crate::progress::MembersProgress;
 use crate::raft::Raft;
 use raft_log::Role;
+use runtime::checks::Check;
 use runtime::config::DatabaseConfig;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::requests::LeaderError;
@@ -23,6 +25,7 @@ use runtime::requests::LeaderError;
 /// disabled. `remove` gets a Raft ID, and returns whether it has removed that member.
 pub async fn reap<F: Future<Output = Result<bool, LeaderError>>>(
     consensus: Arc<Consensus>,
+    progress: Arc<MembersProgress>,
     remove: impl Fn(u64) -> F,
     options: Arc<DatabaseConfig>,
     counters: Arc<Counters<NodeCounter>>,
@@ -42,7 +45,9 @@ pub async fn reap<F: Future<Output = Result<bool, LeaderError>>>(
             Some((before, known)) if before == term => known,
             _ => FirstSeen::new(),
         };
-        let expired = expired_members(consensus.raft(), &options, &mut known);
+        let mut expired = expired_members(consensus.raft(), &options, &mut known);
+        // A member that refuses to follow may have the only copy of acknowledged commits.
+        expired.retain(|id| !progress.has_reported(*id, Check::Divergence));
         leader_state = Some((term, known));
         for id in expired {
             let name = consensus.name_of(id);

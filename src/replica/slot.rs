@@ -173,6 +173,7 @@ impl Slot {
             let size = Arc::clone(&replica.intended_size);
             let reaping = consensus::reaping::reap(
                 Arc::clone(&replica.group.consensus),
+                Arc::clone(&replica.group.progress),
                 move |raft_id| Arc::clone(&size).reap(raft_id),
                 Arc::clone(&env.options),
                 Arc::clone(&env.counters),
