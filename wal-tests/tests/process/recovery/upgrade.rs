@@ -38,6 +38,16 @@ fn archives_of_0_4_0_restore_and_continue() {
     continue_archives("0.4.0");
 }
 
+#[test]
+fn data_directories_of_0_5_0_open() {
+    open_data_directories("0.5.0");
+}
+
+#[test]
+fn archives_of_0_5_0_restore_and_continue() {
+    continue_archives("0.5.0");
+}
+
 /// The new member replays the whole log, in which 0.2 has turned foreign keys on.
 #[test]
 fn directory_that_0_3_0_upgraded_opens_and_replicates() {
