@@ -92,6 +92,12 @@ impl<'a> Judge<'a> {
                     format!("the check `{check}` fails on node {node}")
                 }
             };
+            if let Some(stop) = self.health.stop.get_mut(node)
+                && finding.check == Check::Divergence
+            {
+                let reason = || "it may have commits that the other nodes lack".to_owned();
+                stop.lower(Verdict::NotIntended, reason);
+            }
             if let Some(Effect::Breaks(promise)) = finding.effect() {
                 self.health.promises[promise].lower(Verdict::Broken, reason);
                 for database in &finding.databases {
