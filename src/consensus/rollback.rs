@@ -234,6 +234,19 @@ impl RollbackGuard {
         }
     }
 
+    /// The problem of a replica that keeps its own history instead of the leader's.
+    pub fn divergence(&self) -> Option<Problem> {
+        let has_diverged = self.has_diverged.load(Ordering::Relaxed);
+        has_diverged.then(|| Problem::critical(CAUSE, REMEDY))
+    }
+
+    /// Whether the replica has accepted a leader's history since it opened. Until then, its indexes
+    /// cannot be compared with the leader's.
+    pub fn has_followed(&self) -> bool {
+        !self.has_diverged.load(Ordering::Relaxed)
+            && self.consensus.contact().last_sender().is_some()
+    }
+
     /// Serves [`LogEndRequest`].
     pub fn log_end(&self) -> Option<WireLogId> {
         let can_stand =
@@ -321,8 +334,9 @@ impl RollbackGuard {
             return;
         }
         self.is_compared.store(false, Ordering::Relaxed);
-        let problem = has_diverged.then(|| Problem::critical(CAUSE, REMEDY));
-        self.health.reported.set(Check::Divergence, problem);
+        self.health
+            .reported
+            .set(Check::Divergence, self.divergence());
         let (dir, name) = (self.dir.clone(), self.marker_name());
         let record = move || {
             if !has_diverged {
@@ -342,10 +356,9 @@ fn can_answer(peer: ProtocolVersion) -> bool {
 
 const CAUSE: &str = "The node and its leader have different histories, so the node does not \
     follow. A majority of the voters was probably started from old copies of their volumes.";
-const REMEDY: &str = "Stop all nodes. Move the data directories that came from old copies aside; \
-    they have the writes since the mistake. Recover from the other nodes with raft/peers.json \
-    (wallaby help cluster), and run `wallaby database recover -all`. To keep the old copies \
-    instead, recover from those.";
+const REMEDY: &str = "Wipe no node. Stop all, and move the data directories that came from old \
+    copies aside; they have the writes since the mistake. Then recover from the other nodes, as \
+    `wallaby help recovery` says under \"Nodes were started from old copies\".";
 /// The voter with the longer log may be unable to win, for example in a partial partition.
 const LONGER_LOG_WAIT: Duration = Duration::from_secs(3);
 /// The nodes of a group that wakes begin to open their replicas at almost the same time.

@@ -114,6 +114,10 @@ impl Inventory {
 
     /// Adds the current state of an open replica to its history.
     pub(crate) fn sample(&self, key: GroupKey, database: &Database) {
+        // Such a replica has no leader, without which its other checks are not recorded.
+        if let Some(problem) = database.group().divergence() {
+            self.add_problem(key, Check::Divergence, problem);
+        }
         let histories = &mut self.entries.lock().histories;
         if let Some(history) = histories.get_mut(&key).filter(|history| history.is_open()) {
             history.sample(database);

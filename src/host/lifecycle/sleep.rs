@@ -33,6 +33,7 @@ use crate::peers::messages::{Displace, Evict, HOSTS, decode, encode};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use mutants::Bug;
+use replica::Database;
 use transport::{FrameReader, FrameWriter, Priority};
 
 /// The leader's proposal that its group sleeps, which is the first message of the stream.
@@ -362,11 +363,8 @@ impl Sleep {
             }
             Activity::Clients { .. } | Activity::Pinned(_) => Answer::Busy,
             Activity::Idle(idle) if idle < proposal.idle_min => Answer::Used(idle),
-            _ if database.group().applied_index() >= proposal.applied_index => Answer::Ready,
-            _ => database
-                .catch_up(ANSWER_TIMEOUT / 4)
-                .await
-                .map_or(Answer::Behind, |()| Answer::Ready),
+            _ if catches_up(database, proposal.applied_index).await => Answer::Ready,
+            _ => Answer::Behind,
         };
         let lock = matches!(answer, Answer::Behind | Answer::Ready).then_some(lock);
         replies.send(&encode(&answer), &[]).await.ok()?;
@@ -395,6 +393,14 @@ impl Sleep {
             let _ = self.lead(&replica, reason).await;
         }
     }
+}
+
+/// Whether a follower has the leader's entries up to `index`, or gets them soon. A replica with
+/// another history may have a higher index.
+async fn catches_up(database: &Database, index: u64) -> bool {
+    let has_index = database.group().applied_index() >= index
+        || database.catch_up(ANSWER_TIMEOUT / 4).await.is_ok();
+    has_index && database.group().has_followed()
 }
 
 const fn require(holds: bool, objection: AwakeReason) -> Result<(), AwakeReason> {

@@ -10,6 +10,7 @@ use crate::scrub::{ScrubError, ScrubMode};
 use crate::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
 use raft_log::{Member, Role};
+use runtime::checks::Problem;
 use runtime::requests::{LeaderError, RequestError};
 use runtime::status::MemberStatus;
 use runtime::tasks::Tasks;
@@ -105,6 +106,19 @@ impl<'a> Group<'a> {
     pub fn has_leader(self) -> bool {
         let replica = self.slot.cell.get();
         replica.is_some_and(|replica| replica.group.elections.has_leader())
+    }
+
+    /// Whether this replica has accepted a leader's history since it opened.
+    #[must_use]
+    pub fn has_followed(self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.group.rollback_guard.has_followed())
+    }
+
+    /// The problem of a replica that keeps its own history instead of the leader's.
+    #[must_use]
+    pub fn divergence(self) -> Option<Problem> {
+        self.slot.cell.get()?.group.rollback_guard.divergence()
     }
 
     /// Whether this replica has failed, and has not been reopened since.

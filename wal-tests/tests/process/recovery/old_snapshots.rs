@@ -6,17 +6,28 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, create, execute, record, wait_asleep, wait_settled};
+use wal_tests::process::run;
 use wal_tests::raw;
 use wal_tests::third_party::copy;
 
-use super::databases::{expect_rows, insert};
-use super::fixture::{self, kill_all, start};
+use super::databases::{expect_rows, expect_rows_at, insert};
+use super::fixture::{self, assert_contains, kill_all, printed, start};
 use super::mistakes::command;
 use super::upgrade::unpack;
 use crate::health::{restart_with, set_flag};
 use crate::rebuild::make_leader;
 
 const BOTH: [&str; 2] = ["default", "acme"];
+
+/// Copies the volumes of the second and the third node while they run.
+fn take_snapshots(cluster: &mut ProcessCluster) {
+    for node in [1, 2] {
+        cluster.pause(node);
+        let dir = cluster.data_dir(node);
+        copy(dir, &dir.with_extension("old"));
+        cluster.resume(node);
+    }
+}
 
 /// Exchanges the volumes of the second and the third node with their snapshots.
 fn exchange_volumes(cluster: &mut ProcessCluster) {
@@ -62,12 +73,7 @@ fn put_back_snapshots(mut cluster: ProcessCluster, repeats_term: bool) -> Proces
         if row == 2 {
             break;
         }
-        for node in [1, 2] {
-            cluster.pause(node);
-            let dir = cluster.data_dir(node);
-            copy(dir, &dir.with_extension("old"));
-            cluster.resume(node);
-        }
+        take_snapshots(&mut cluster);
         if repeats_term {
             kill_all(&mut cluster);
             start(&mut cluster);
@@ -113,15 +119,20 @@ fn expect_report_and_recover(mut cluster: ProcessCluster) {
     cluster.start_node(0);
     cluster.wait_problem(1, "divergence", &["node1", "old copies", "acme"]);
     cluster.wait_problem(0, "divergence", &["node1", "old copies"]);
-    kill_all(&mut cluster);
-    fixture::write_peers_file(&cluster);
-    cluster.start_node(0);
-    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
-    command(&cluster, &["database", "recover", "-all", "-yes"]);
+    recover(&mut cluster);
     for name in BOTH {
         expect_rows(&mut cluster, name, &[1, 2]);
     }
-    command(&cluster, &["status", "-wait-seconds=60"]);
+}
+
+#[track_caller]
+fn recover(cluster: &mut ProcessCluster) {
+    kill_all(cluster);
+    fixture::write_peers_file(cluster);
+    cluster.start_node(0);
+    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    command(cluster, &["database", "recover", "-all", "-yes"]);
+    command(cluster, &["status", "-wait-seconds=60"]);
 }
 
 #[test]
@@ -172,6 +183,40 @@ fn old_snapshots_are_noticed_before_an_upgrade_is_finalized() {
     start_elsewhere(&mut cluster);
     purge_elsewhere(&cluster);
     expect_report_and_recover(cluster);
+}
+
+/// The current replica has the higher index, and the old majority only reads.
+#[test]
+fn sleeper_with_the_newer_history_stays_reported() {
+    let flags = ["-database-sleep-after=300ms"];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
+    create(cluster.address(0), "acme");
+    let acme = record(cluster.address(0), "acme");
+    for rows in [1..=1, 2..=9] {
+        rows.clone()
+            .for_each(|row| insert(&mut cluster, "acme", row));
+        wait_asleep(&mut cluster, &acme);
+        wait_settled(&mut cluster);
+        if rows == (1..=1) {
+            take_snapshots(&mut cluster);
+        }
+    }
+    exchange_volumes(&mut cluster);
+    [1, 2].into_iter().for_each(|node| cluster.start_node(node));
+    let address = at(cluster.address(1), "acme");
+    expect_rows_at(&mut cluster, &address, &[1]);
+    cluster.start_node(0);
+    cluster.wait_problem(1, "divergence", &["node1", "old copies", "acme"]);
+    // The replicas have time to fall asleep several times.
+    for _ in 0..16 {
+        let output = run(&["status", "-stop=node1", "-host", cluster.address(1)]);
+        let output = printed(&output).unwrap_or_else(|output| output);
+        assert_contains(&output, "divergence on node1");
+        assert!(!output.contains("stopped or wiped"), "{output}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    recover(&mut cluster);
+    expect_rows(&mut cluster, "acme", &Vec::from_iter(1..=9));
 }
 
 #[test]
