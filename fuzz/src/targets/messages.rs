@@ -212,7 +212,7 @@ fn peer_message(name: &str) -> Vec<u8> {
         }
         "hasusers response" => vec![0, 1],
         "logend response" => vec![0, 1, 2, 9, 4],
-        "hascommit request" => vec![2, 9, 4, 7, 8, 2, 9, 5, 3, 9, 1, 0],
+        "hascommit request" => vec![2, 9, 4, 7, 8, 1, 6, 2, 9, 5, 3, 9, 1, 0],
         "hascommit response" => vec![0, 1, 1],
         "synctime response" => vec![0, 1, 9, 2, 0],
         "logpage request" => vec![4, 9],
