@@ -1,7 +1,7 @@
 //! Crash recovery, which brings the database to exactly the committed prefix of the log.
 //!
 //! The checkpoint record names the exact state of the database files. Later entries are replayed
-//! from the log, up to the durable commit index, before any connection is opened. The cost depends
+//! from the log, up to the last known commit, before any connection is opened. The cost depends
 //! on the log since the last checkpoint, not on the size of the database.
 //!
 //! The exception is a database that another process opened while the node was down. SQLite
