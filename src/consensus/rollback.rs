@@ -8,8 +8,8 @@
 //! * Before a replica follows its first leader, or receives a snapshot, it asks whether the leader
 //!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
 //!
-//! The leader answers from its log, or else from its [`VersionVector`](wal::VersionVector). It
-//! cannot tell if the commit is older than both, or if it runs release 0.4, and is then followed.
+//! The leader answers from its log, or else from its [`VersionVector`](wal::VersionVector). Release
+//! 0.4 keeps no vector, so a leader that runs or has run it may not know, and is then followed.
 //! The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit.
 //!
 //! No rule can protect an entry that the replica does not know to be committed.
@@ -69,7 +69,7 @@ struct Commit {
     id: WireLogId,
     hash: u128,
     time_us: u64,
-    /// The process that has made the commit, if the sender's version vector has it.
+    /// The process that has made the commit, if the sender's version vector or log has it.
     process: Option<u32>,
 }
 
@@ -181,7 +181,12 @@ impl RollbackGuard {
             .filter(|_| can_answer(sender.host.version));
         let applied = self.applied_state.positions().applied;
         let may_be_deposed = self.log.vote().map(|own| own.leader_id) > Some(leader.leader_id);
-        if let Some((commit, applied)) = commit.zip(applied) {
+        if let Some((mut commit, applied)) = commit.zip(applied) {
+            // Release 0.4 has recorded the process only in the entry.
+            if commit.process.is_none() {
+                let entry = self.read(LogId::from(commit.id).index).await;
+                commit.process = entry.as_ref().and_then(header_of).map(|it| it.process());
+            }
             let request = HasCommitRequest {
                 commit,
                 applied: log_id_of(applied).into(),
@@ -293,10 +298,7 @@ impl RollbackGuard {
             let has_commit = vector.has_commit(sought.process?, id.index);
             return has_commit.filter(|_| !mutants::is(Bug::PurgedHistoryTrusted));
         };
-        let EntryPayload::Normal(payload) = entry.payload else {
-            return Some(false);
-        };
-        let header = DeltaHeader::peek(&payload.0);
+        let header = header_of(&entry);
         Some(
             header
                 .is_some_and(|header| sought.is(entry.log_id, header.hash_after.0, header.time.0)),
@@ -346,6 +348,13 @@ impl RollbackGuard {
             }
         };
         blocking(move || disk_call(DiskTarget::Directory, record)).await;
+    }
+}
+
+fn header_of(entry: &Entry) -> Option<DeltaHeader> {
+    match &entry.payload {
+        EntryPayload::Normal(payload) => DeltaHeader::peek(&payload.0),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
     }
 }
 

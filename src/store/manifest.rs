@@ -11,7 +11,7 @@
 //! | 48 | 24 | data | last accepted data entry; all zero if none |
 //! | 72 | 16 | hash | database hash |
 //! | 88 | n | membership | encoded as in the log |
-//! | 88+n | s | settings | see [`Settings`] |
+//! | 88+n | s | settings | see [`Settings`] and [`VersionVector`] |
 //! | 88+n+s | 4 | CRC-32 | of all preceding bytes |
 //!
 //! Integers are little-endian. The manifest has both `applied` and `data` because a node that
@@ -20,7 +20,7 @@
 use bytes::Buf as _;
 use raft_log::StoredMembership;
 use raft_log::codec::{CodecError, decode_membership, encode_membership};
-use wal::{DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError};
+use wal::{DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError, VersionVector};
 
 /// Describes a snapshot, both on the wire and in the spool file.
 #[derive(Clone, Debug, PartialEq)]
@@ -33,6 +33,8 @@ pub struct Manifest {
     pub membership: StoredMembership,
     /// The settings at `applied`.
     pub settings: Settings,
+    /// The leaders that have made the commits.
+    pub version_vector: VersionVector,
     /// The page size of the database.
     pub page_size: PageSize,
     /// The number of pages in the database.
@@ -93,6 +95,7 @@ impl Manifest {
         bytes.extend_from_slice(&self.hash.0.to_le_bytes());
         bytes.extend_from_slice(&membership);
         bytes.extend(self.settings.encode());
+        bytes.extend(self.version_vector.encode());
         let crc = crc32fast::hash(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         bytes
@@ -130,6 +133,7 @@ impl Manifest {
             data: decode_position(&mut fields),
             membership,
             settings: Settings::decode(settings)?,
+            version_vector: VersionVector::decode(settings)?,
             page_size: PageSize::new(page_bytes).ok_or(ManifestError::InvalidPageSize)?,
             page_count: match page_count {
                 0 => return Err(ManifestError::NoPages),
@@ -179,6 +183,7 @@ mod tests {
             }),
             membership: StoredMembership::default(),
             settings: Settings::genesis(wal::ClusterId(5), true),
+            version_vector: VersionVector::default(),
             page_size: PageSize::DEFAULT,
             page_count: PageCount(9),
             hash: DatabaseHash(77),

@@ -10,7 +10,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 4 | magic | `WBST` |
-//! | 4 | n | record | see [`Settings`] |
+//! | 4 | n | record | see [`Settings`] and [`VersionVector`] |
 //! | 4+n | 4 | checksum | CRC-32 of all preceding bytes, little-endian |
 
 use std::io::ErrorKind;
@@ -188,7 +188,7 @@ pub struct SettingsStore {
     replaced: Mutex<(u64, Settings)>,
     proposed: Mutex<Vec<Change>>,
     /// The content of the file. Locked during disk I/O.
-    saved: Mutex<Option<Settings>>,
+    saved: Mutex<Vec<u8>>,
     dir: PathBuf,
     /// The value of `-fk`.
     foreign_keys_flag: bool,
@@ -230,7 +230,7 @@ impl SettingsStore {
         if saved.is_none() {
             verify(dir)?;
         }
-        let stored = saved.unwrap_or_default();
+        let (stored, version_vector) = saved.unwrap_or_default();
         let limits = CaptureLimits {
             // An update has two images of its row.
             bytes_max: options.transaction_bytes_max.saturating_mul(2),
@@ -244,7 +244,7 @@ impl SettingsStore {
             foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
             secure_delete: Arc::default(),
             committed: watch::Sender::default(),
-            version_vector: Mutex::default(),
+            version_vector: Mutex::new(version_vector),
             replaced: Mutex::default(),
             proposed: Mutex::default(),
             // The file is saved again, because the sync of its directory may have failed.
@@ -269,7 +269,7 @@ impl SettingsStore {
 
     /// Summarizes the applied commits. It may be ahead of them, but has only decided ones.
     pub fn version_vector(&self) -> VersionVector {
-        *self.version_vector.lock()
+        self.version_vector.lock().clone()
     }
 
     /// Subscribes to the committed settings.
@@ -366,6 +366,7 @@ impl SettingsStore {
 
     /// Takes the settings of a snapshot.
     pub fn install_snapshot(&self, manifest: &Manifest) {
+        *self.version_vector.lock() = manifest.version_vector.clone();
         self.install(manifest.applied.index, manifest.settings);
     }
 
@@ -373,7 +374,6 @@ impl SettingsStore {
     fn install(&self, index: u64, mut settings: Settings) {
         self.clock
             .observe(std::mem::take(&mut settings.last_commit));
-        *self.version_vector.lock() = std::mem::take(&mut settings.version_vector);
         self.publish(index, settings);
     }
 
@@ -384,7 +384,6 @@ impl SettingsStore {
         let is_ahead = replaced.0 > index;
         Settings {
             last_commit: self.clock.last(),
-            version_vector: self.version_vector(),
             ..if is_ahead { replaced.1 } else { self.get() }
         }
     }
@@ -418,15 +417,15 @@ impl SettingsStore {
     /// covers, so this must precede the saving of one. Blocks.
     pub fn sync(&self) -> Result<(), Error> {
         let mut saved = self.saved.lock();
-        let settings = self.export(u64::MAX);
+        let settings = self.export(u64::MAX).encode();
+        let mut bytes = [&MAGIC[..], &settings, &self.version_vector.lock().encode()].concat();
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
         // The file of an idle database is old enough to have rotted.
-        if *saved != Some(settings) || !self.is_intact() {
-            let mut bytes = [&MAGIC[..], &settings.encode()].concat();
-            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        if *saved != bytes || !self.is_intact() {
             disk_call(DiskTarget::Checkpoint, || {
                 write_durably(&self.dir, FILE, &bytes)
             })?;
-            *saved = Some(settings);
+            *saved = bytes;
         }
         Ok(())
     }
@@ -457,7 +456,7 @@ pub(crate) fn verify(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Option<Settings>, Error> {
+fn read(path: &Path) -> Result<Option<(Settings, VersionVector)>, Error> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(Error::io(format!("read {}", path.display())))?,
@@ -465,7 +464,12 @@ fn read(path: &Path) -> Result<Option<Settings>, Error> {
     let record = bytes
         .split_last_chunk()
         .filter(|(body, checksum)| crc32fast::hash(body).to_le_bytes() == **checksum)
-        .and_then(|(body, _)| Settings::decode(body.strip_prefix(&MAGIC)?).ok());
+        .and_then(|(body, _)| body.strip_prefix(&MAGIC))
+        .and_then(|record| {
+            Settings::decode(record)
+                .ok()
+                .zip(VersionVector::decode(record).ok())
+        });
     record.map(Some).ok_or_else(|| Error::Corrupt {
         what: "checksum mismatch in the replicated settings".to_owned(),
         file: path.to_owned(),

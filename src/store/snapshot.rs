@@ -16,7 +16,7 @@ use crate::manifest::Manifest;
 use crate::settings::SettingsStore;
 use pages::{DatabaseSnapshot, RepairState};
 use runtime::blocking::blocking;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings};
+use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings, VersionVector};
 
 /// A page number and its content, as passed to redo and injection.
 pub type PageImage<'a> = (PageNumber, Cow<'a, [u8]>);
@@ -29,6 +29,7 @@ pub struct PinnedSnapshot {
     is_released: AtomicBool,
     state: AppliedLogState,
     settings: Settings,
+    version_vector: VersionVector,
     page_size: PageSize,
     page_count: PageCount,
     hash: DatabaseHash,
@@ -66,6 +67,7 @@ impl SnapshotRegistry {
             image,
             is_released: AtomicBool::new(false),
             settings: settings.export(state.fence.last_applied.map_or(0, |applied| applied.index)),
+            version_vector: settings.version_vector(),
             state,
             page_size,
             page_count,
@@ -112,6 +114,7 @@ impl PinnedSnapshot {
             data: self.state.fence.last_data,
             membership: self.state.materialized_membership().clone(),
             settings: self.settings,
+            version_vector: self.version_vector.clone(),
             page_size: self.page_size,
             page_count: self.page_count,
             hash: self.hash,

@@ -141,6 +141,12 @@ pub struct DeltaHeader {
 }
 
 impl DeltaHeader {
+    /// Identifies the process that has made the commit.
+    #[must_use]
+    pub const fn process(&self) -> u32 {
+        (self.epoch >> 32) as u32
+    }
+
     /// Parses the header of an encoded delta without verifying checksums or pages. Returns `None`
     /// if the header is invalid. Use [`Delta::decode`] before applying a delta.
     #[must_use]

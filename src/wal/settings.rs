@@ -24,7 +24,7 @@
 //! | 15 | 1 | `secure_delete`: 1 or 2 |
 //! | 16 | 16 | `identity` |
 //! | 17 | 8 | `mount_file` |
-//! | 18 | 20 to 248 | `version_vector`; see [`VersionVector`] |
+//! | 18 | any | None; these fields form a [`VersionVector`](crate::VersionVector) |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -36,7 +36,6 @@ use std::fmt;
 
 use super::departures::Departures;
 use super::position::{ClusterId, CommitTime};
-use super::version_vector::VersionVector;
 
 /// The settings of a database, as of one log entry.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -77,8 +76,6 @@ pub struct Settings {
     pub identity: Option<ClusterId>,
     /// From cluster version 0.5: the checksum of the file name under which a command last ran.
     pub mount_file: Option<u64>,
-    /// Which leaders have made the commits. Like `last_commit`, it is set only in copies.
-    pub version_vector: VersionVector,
 }
 
 /// The oldest release that may run in a cluster. It enables all formats and requests of that
@@ -227,7 +224,6 @@ impl Settings {
             ),
             (16, self.identity.map(|id| id.0.to_le_bytes().to_vec())),
             (17, number(self.mount_file)),
-            (18, self.version_vector.encode()),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -246,11 +242,7 @@ impl Settings {
     /// See [`SettingsError`].
     pub fn decode(mut bytes: &[u8]) -> Result<Self, SettingsError> {
         let mut settings = Self::default();
-        while !bytes.is_empty() {
-            let (&[tag, length], rest) =
-                bytes.split_first_chunk().ok_or(SettingsError::Truncated)?;
-            let field = rest.split_at_checked(length.into());
-            let (value, rest) = field.ok_or(SettingsError::Truncated)?;
+        while let Some((tag, value)) = split_field(&mut bytes)? {
             let invalid = SettingsError::InvalidField(tag);
             let number = value.try_into().map(u64::from_le_bytes).or(Err(invalid));
             let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
@@ -282,11 +274,9 @@ impl Settings {
                 (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
                 (16, _) => settings.identity = Some(ClusterId(id(value)?)),
                 (17, _) => settings.mount_file = Some(number?),
-                (18, _) => settings.version_vector = VersionVector::decode(value).ok_or(invalid)?,
                 (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }
-            bytes = rest;
         }
         Ok(settings)
     }
@@ -318,6 +308,18 @@ impl Settings {
         }
         Ok(Some(settings))
     }
+}
+
+/// Removes the first field from `record`, and returns its tag and its value.
+pub(super) fn split_field<'a>(
+    record: &mut &'a [u8],
+) -> Result<Option<(u8, &'a [u8])>, SettingsError> {
+    let Some(&tag) = record.split_off_first() else {
+        return Ok(None);
+    };
+    let length = *record.split_off_first().ok_or(SettingsError::Truncated)?;
+    let value = record.split_off(..usize::from(length));
+    Ok(Some((tag, value.ok_or(SettingsError::Truncated)?)))
 }
 
 const MARKER: [u8; 24] = [0; 24];

@@ -1,26 +1,28 @@
-//! The version vector: the last commit of each process that has recently led a database.
+//! The version vector: the last commit of each process that has led a database.
 //!
 //! It tells whether a history has a commit after the log has been purged. A process leads in only
 //! one history, because voters that go back in time start anew.
 //!
 //! The encoding has the horizon (8 bytes), and then for each process, oldest first, its ID
-//! (4 bytes) and the index of its last commit (8 bytes). Integers are little-endian.
+//! (4 bytes) and the index of its last commit (8 bytes). Integers are little-endian. It is split
+//! into fields that follow a [settings record](crate::Settings), whose decoder skips them.
 
 use super::delta::DeltaHeader;
+use super::settings::{SettingsError, split_field};
 
-/// Summarizes the commits after a *horizon*, which rises as old processes are forgotten.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+/// Summarizes the commits after a *horizon*: the last commit that was applied without a record.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct VersionVector {
     horizon: u64,
-    /// A process and the index of its last commit, oldest first. Unused entries are zero, and lead.
-    entries: [(u32, u64); PROCESSES_MAX],
+    /// A process and the index of its last commit, oldest first.
+    entries: Vec<(u32, u64)>,
 }
 
 impl VersionVector {
     /// Records the commit at `index`. Recovery may repeat commits, in their order.
     pub fn record(&mut self, header: &DeltaHeader, index: u64) {
         let base = header.base.map_or(0, |base| base.index);
-        self.record_of((header.epoch >> 32) as u32, base, index);
+        self.record_of(header.process(), base, index);
     }
 
     fn record_of(&mut self, process: u32, base: u64, index: u64) {
@@ -28,12 +30,12 @@ impl VersionVector {
         if base > self.newest() {
             self.horizon = self.horizon.max(base);
         }
-        let offset = self.entries.iter().position(|entry| entry.0 == process);
-        if offset.is_none() {
-            self.horizon = self.horizon.max(self.entries[0].1);
+        let earlier = self.entries.iter().rposition(|entry| entry.0 == process);
+        let oldest = (self.entries.len() == PROCESSES_MAX).then_some(0);
+        if let Some(offset) = earlier.or(oldest) {
+            self.entries.remove(offset);
         }
-        self.entries[offset.unwrap_or(0)..].rotate_left(1);
-        self.entries[PROCESSES_MAX - 1] = (process, index);
+        self.entries.push((process, index));
     }
 
     /// The process whose last commit is at `index`.
@@ -44,6 +46,7 @@ impl VersionVector {
     }
 
     /// Whether `process` has made the commit at `index` in this history. `None` if that is unknown.
+    /// A commit of a forgotten process counts as missing, so that it is never overwritten.
     #[must_use]
     pub fn has_commit(&self, process: u32, index: u64) -> Option<bool> {
         let covers = |entry: &(u32, u64)| entry.0 == process && entry.1 >= index;
@@ -51,42 +54,69 @@ impl VersionVector {
         (has_commit || (self.horizon < index && index <= self.newest())).then_some(has_commit)
     }
 
-    const fn newest(&self) -> u64 {
-        self.entries[PROCESSES_MAX - 1].1
+    fn newest(&self) -> u64 {
+        self.entries.last().map_or(0, |entry| entry.1)
     }
 
-    /// Returns `None` if no commit is recorded.
-    pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        let mut bytes = self.horizon.to_le_bytes().to_vec();
-        for (process, index) in self.entries.iter().filter(|entry| entry.1 > 0) {
-            bytes.extend(process.to_le_bytes());
-            bytes.extend(index.to_le_bytes());
+    /// Returns the fields to append to a settings record, or nothing if no commit is recorded.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        if self.entries.is_empty() {
+            return Vec::new();
         }
-        (self.newest() > 0).then_some(bytes)
+        let mut value = self.horizon.to_le_bytes().to_vec();
+        for (process, index) in &self.entries {
+            value.extend(process.to_le_bytes());
+            value.extend(index.to_le_bytes());
+        }
+        let mut bytes = Vec::new();
+        for part in value.chunks(u8::MAX.into()) {
+            bytes.extend([TAG, u8::try_from(part.len()).expect("the part is short")]);
+            bytes.extend(part);
+        }
+        bytes
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    /// Decodes the vector that follows a settings record. It is empty if there is none.
+    ///
+    /// # Errors
+    ///
+    /// See [`SettingsError`].
+    pub fn decode(mut record: &[u8]) -> Result<Self, SettingsError> {
+        let mut bytes = Vec::new();
+        while let Some((tag, value)) = split_field(&mut record)? {
+            if tag == TAG {
+                bytes.extend(value);
+            }
+        }
+        if bytes.is_empty() {
+            return Ok(Self::default());
+        }
+        Self::decode_value(&bytes).ok_or(SettingsError::InvalidField(TAG))
+    }
+
+    fn decode_value(bytes: &[u8]) -> Option<Self> {
         let (horizon, rest) = bytes.split_first_chunk()?;
-        let (encoded @ [_, ..], []) = rest.as_chunks::<12>() else {
-            return None;
-        };
-        let mut entries = [(0, 0); PROCESSES_MAX];
-        let unused = PROCESSES_MAX.checked_sub(encoded.len())?;
-        for (entry, [a, b, c, d, index @ ..]) in entries[unused..].iter_mut().zip(encoded) {
-            let index = Some(u64::from_le_bytes(*index)).filter(|index| *index > 0)?;
-            *entry = (u32::from_le_bytes([*a, *b, *c, *d]), index);
-        }
-        let horizon = u64::from_le_bytes(*horizon);
-        Some(Self { horizon, entries })
+        let (encoded, rest) = rest.as_chunks::<12>();
+        let entries = encoded.iter().map(|[a, b, c, d, index @ ..]| {
+            let process = u32::from_le_bytes([*a, *b, *c, *d]);
+            (process, u64::from_le_bytes(*index))
+        });
+        (rest.is_empty() && (1..=PROCESSES_MAX).contains(&encoded.len())).then(|| Self {
+            horizon: u64::from_le_bytes(*horizon),
+            entries: entries.collect(),
+        })
     }
 }
 
-/// As many as fit into a field of the settings record.
-const PROCESSES_MAX: usize = 20;
+const TAG: u8 = 18;
+/// A node that has missed more leaders must be wiped, so this exceeds days of a crash loop.
+const PROCESSES_MAX: usize = 1000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{ClusterId, Settings};
 
     /// The vector of a history in which these processes have made the commits 1, 2 and so on.
     fn of(processes: &[u32]) -> VersionVector {
@@ -110,14 +140,19 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_commits_are_unknown() {
-        let mut vector = of(&Vec::from_iter(1..=22));
-        assert_eq!(vector.has_commit(2, 2), None);
-        assert_eq!(vector.has_commit(2, 3), Some(false));
+    fn commit_of_a_forgotten_process_is_missing() {
+        let vector = of(&Vec::from_iter(1..=1002));
+        assert_eq!(vector.has_commit(2, 2), Some(false));
         assert_eq!(vector.has_commit(3, 3), Some(true));
-        vector.record_of(40, 30, 31);
-        assert_eq!(vector.has_commit(22, 30), None);
-        assert_eq!(vector.has_commit(22, 31), Some(false));
+    }
+
+    #[test]
+    fn commits_before_a_gap_are_unknown() {
+        let mut vector = of(&[7, 8]);
+        vector.record_of(9, 30, 31);
+        assert_eq!(vector.has_commit(8, 2), Some(true));
+        assert_eq!(vector.has_commit(8, 30), None);
+        assert_eq!(vector.has_commit(8, 31), Some(false));
     }
 
     #[test]
@@ -130,13 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn encoding_round_trips_within_a_field() {
-        assert_eq!(of(&[]).encode(), None);
-        for vector in [of(&[0]), of(&Vec::from_iter(0..30))] {
-            let bytes = vector.encode().unwrap();
-            assert!(bytes.len() <= 255);
-            assert_eq!(VersionVector::decode(&bytes), Some(vector));
-            assert_eq!(VersionVector::decode(&bytes[1..]), None);
+    fn encoding_round_trips_behind_a_settings_record() {
+        let settings = Settings::genesis(ClusterId(5), true);
+        for vector in [of(&[]), of(&[0]), of(&Vec::from_iter(0..1500))] {
+            let bytes = [settings.encode(), vector.encode()].concat();
+            assert_eq!(VersionVector::decode(&bytes), Ok(vector));
+            assert_eq!(Settings::decode(&bytes), Ok(settings));
         }
+        let invalid = SettingsError::InvalidField(TAG);
+        assert_eq!(VersionVector::decode(&[TAG, 1, 0]), Err(invalid));
     }
 }

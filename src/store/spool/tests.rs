@@ -22,6 +22,7 @@ fn manifest() -> Manifest {
     };
     Manifest {
         settings: wal::Settings::default(),
+        version_vector: wal::VersionVector::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),

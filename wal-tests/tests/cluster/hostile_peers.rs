@@ -498,6 +498,7 @@ impl Generator {
         let members = Membership::new(vec![BTreeSet::from([UNKNOWN_ID])], nodes).unwrap();
         let manifest = Manifest {
             settings: wal::Settings::default(),
+            version_vector: wal::VersionVector::default(),
             applied,
             data: self.position(),
             membership: StoredMembership::new(self.position().map(log_id_of), members),

@@ -96,6 +96,7 @@ fn spool() -> Vec<u8> {
     };
     let manifest = Manifest {
         settings: wal::Settings::default(),
+        version_vector: wal::VersionVector::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),
