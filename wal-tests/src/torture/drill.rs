@@ -409,6 +409,12 @@ impl Drill {
                 assert_kept(self.ledger.check(&addresses, FAILOVER_MAX));
                 assert_kept(self.check_application(FAILOVER_MAX));
                 self.weakened = vec![pledge.victim];
+                // The status has promised to survive the loss of one node's data, not of two.
+                let without_volume = self.site.without_volume();
+                if let Some(node) = without_volume.filter(|node| *node != pledge.victim) {
+                    self.site.start_down();
+                    self.run_status(node, &["-stop", &name(node), "-wait"]);
+                }
                 self.end_faults();
             }
             Promise::Restore => {

@@ -282,12 +282,25 @@ impl Site {
             self.kill(made.node);
             *self.cluster.arguments(made.node) = made.arguments;
         }
-        for node in std::mem::take(&mut self.down) {
-            self.cluster.start_node(node);
-        }
+        self.start_down();
         self.application
             .iter_mut()
             .for_each(Application::end_faults);
+    }
+
+    /// Starts the nodes that are down.
+    pub(super) fn start_down(&mut self) {
+        for node in std::mem::take(&mut self.down) {
+            self.cluster.start_node(node);
+        }
+    }
+
+    /// The node that runs without its volume. [`Self::end_faults`] discards what it has stored.
+    pub(super) fn without_volume(&self) -> Option<usize> {
+        self.active.iter().find_map(|fault| match fault {
+            LastingFault::Operator(node, Mistake::MissingVolume) => Some(*node),
+            _ => None,
+        })
     }
 
     /// Kills nodes and deletes their data.
