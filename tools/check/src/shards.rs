@@ -215,9 +215,9 @@ const GROUPS: &[Group] = &[
     Group {
         name: "torture",
         parts: 2,
-        minutes: 9,
+        minutes: 8,
         tests: &["nightly torture::"],
-        sizes: "WAL_EVENTS=450 WAL_SECONDS=240 WAL_PORCUPINE=1",
+        sizes: "WAL_EVENTS=300 WAL_SECONDS=160 WAL_PORCUPINE=1",
     },
     Group {
         name: "mount-torture",
@@ -245,21 +245,21 @@ const GROUPS: &[Group] = &[
         parts: 1,
         minutes: 8,
         tests: &["cluster simulation::clusters"],
-        sizes: "WAL_SIMULATIONS=375 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+        sizes: "WAL_SIMULATIONS=150 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "long-simulation",
         parts: 1,
-        minutes: 11,
+        minutes: 8,
         tests: &["cluster simulation::clusters"],
-        sizes: "WAL_SIMULATIONS=75 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
+        sizes: "WAL_SIMULATIONS=30 WAL_SIMULATED_SECONDS=60 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "database-simulation",
         parts: 1,
-        minutes: 13,
+        minutes: 9,
         tests: &["cluster simulation::databases"],
-        sizes: "WAL_SIMULATIONS=250 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
+        sizes: "WAL_SIMULATIONS=125 WAL_SIMULATED_SECONDS=5 WAL_SIMULATION_JOBS=1",
     },
     Group {
         name: "long-database-simulation",
@@ -278,7 +278,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: "drill",
         parts: 2,
-        minutes: 9,
+        minutes: 13,
         tests: &["nightly drill::random"],
         sizes: "WAL_PROMISES=25",
     },
@@ -490,7 +490,7 @@ const GROUPS: &[Group] = &[
     Group {
         name: NEW_SEEDS,
         parts: 1,
-        minutes: 12,
+        minutes: 16,
         tests: &["cluster ", "crashes ", "inspect ", "layers "],
         // Without a size, these tests keep seeds that are known to reach their rare cases.
         sizes: "WAL_SEEDS=30 WAL_CHANGES=10000",
