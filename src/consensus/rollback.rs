@@ -9,7 +9,7 @@
 //!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
 //!
 //! The leader answers from its log, or else from its [`VersionVector`](wal::VersionVector). Release
-//! 0.4 keeps no vector, so a leader that runs or has run it may not know, and is then followed.
+//! 0.4 keeps no vector. A leader that runs or has run 0.4 may not know, and is then followed.
 //! The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit.
 //!
 //! No rule can protect an entry that the replica does not know to be committed.
