@@ -199,19 +199,18 @@ impl Maintenance {
         // others.
         let is_served = |index: &u64| log.bytes_between(*index, u64::MAX) <= bytes_max;
         let needed = self.needed_indexes().into_iter().filter(is_served);
-        needed.chain(self.index_for_next_archiver()).fold(
+        needed.chain(self.archive_purge_limit()).fold(
             RetainedLog::of(&self.changes).webhook_purge_limit(),
             u64::min,
         )
     }
 
-    /// A follower learns late what is archived, so the archive can seem too far behind to serve.
-    /// The follower then still keeps its newest entries, which it must upload if it is elected.
-    fn index_for_next_archiver(&self) -> Option<u64> {
+    /// A follower learns late what is archived, and a new leader only when it has read the archive.
+    /// The archive can thus seem too far behind to serve, when it lacks only the newest entries.
+    fn archive_purge_limit(&self) -> Option<u64> {
         let archived = self.archive.as_ref()?.lock().index;
         let newest = self.log.index_of_tail(LAG_BYTES_MIN).saturating_sub(1);
-        let is_follower = self.consensus.leading().is_none();
-        is_follower.then_some(archived.max(newest))
+        Some(archived.max(newest))
     }
 
     fn is_archive_unstarted(&self) -> bool {

@@ -4,6 +4,7 @@ use std::io::Write as _;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::{databases, marked, scratch};
@@ -142,32 +143,54 @@ fn followers_do_not_keep_archived_entries_in_their_reserve() {
 }
 
 #[test]
-fn follower_keeps_its_newest_entries_for_the_archive() {
+fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
     let dir = scratch::in_memory();
-    let url = format!("-archive=file://{}", dir.path().display());
-    let Some((mut cluster, disks)) = start(&[&url, "-database-sleep-after=1h"]) else {
+    let [archive, away, copy] = ["archive", "away", "copy.db"].map(|name| dir.path().join(name));
+    let url = format!("file://{}", archive.display());
+    let Some((mut cluster, disks)) = start(&["-archive", &url]) else {
         return;
     };
-    databases::create(cluster.address(0), "acme");
-    databases::execute(cluster.address(0), "acme", super::CREATE);
-    let address = databases::at(cluster.address(0), "acme");
-    super::insert_megabytes(&mut cluster, &address, 12);
-    disks.iter().for_each(|disk| disk.leave_free(5 * MIB));
-    let mut log_bytes = Vec::new();
-    for address in cluster.addresses() {
-        let address = databases::at(&address, "acme");
-        log_bytes.push(cluster.wait("the log to be purged", |cluster| {
-            let bytes = cluster
-                .client()
-                .json(&address, "/status?key=wallaby.log_bytes")?;
+    std::fs::write(&away, "not a directory").unwrap();
+    let toggle_outage = || renameat_with(CWD, &archive, CWD, &away, RenameFlags::EXCHANGE).unwrap();
+    let wait_archived = |cluster: &mut ProcessCluster, megabytes: u64| {
+        cluster.wait("the archive", |_| {
+            drop(std::fs::remove_file(&copy));
+            let output = run(&["restore", &url, copy.to_str().unwrap()]);
+            let bytes = copy.metadata().map_or(0, |file| file.len());
+            (bytes > megabytes * 1_000_000)
+                .then_some(())
+                .ok_or(format!("{output:?}"))
+        });
+    };
+    let leader = cluster.wait_leader();
+    let address = cluster.address(leader).to_owned();
+    super::create(&cluster, leader);
+    super::insert_megabytes(&mut cluster, &address, 10);
+    wait_archived(&mut cluster, 10);
+
+    // The next leader cannot learn what is archived before it has to purge.
+    toggle_outage();
+    super::insert_megabytes(&mut cluster, &address, 3);
+    cluster.wait_converged();
+    cluster.kill(leader);
+    cluster.wait_leader();
+    let survivors = [(leader + 1) % 3, (leader + 2) % 3];
+    for node in survivors {
+        disks[node].leave_free(5 * MIB);
+    }
+    for node in survivors {
+        cluster.wait("the log to be purged", |cluster| {
+            let path = "/status?key=wallaby.log_bytes";
+            let bytes = cluster.client().json(cluster.address(node), path)?;
             bytes
                 .as_u64()
                 .filter(|bytes| *bytes < 9 * MIB)
                 .ok_or(bytes.to_string())
-        }));
+        });
     }
-    log_bytes.sort_unstable();
-    assert!(log_bytes[1] > 3 * MIB, "{log_bytes:?}");
+    toggle_outage();
+    wait_archived(&mut cluster, 13);
+    assert!((0..3).all(|node| !cluster.log_text(node).contains("reason=Gap")));
 }
 
 #[test]
