@@ -237,6 +237,16 @@ impl ProcessCluster {
         node.paused = false;
     }
 
+    /// Runs `change` while no thread of a node runs, so that the node sees all of it at once. A
+    /// running node can, for example, create a file in a directory that is being deleted.
+    pub fn while_paused(&mut self, node: usize, change: impl FnOnce(&mut Self)) {
+        self.pause(node);
+        let process = self.nodes[node].process.as_ref();
+        process.expect("the node is not running").wait_stopped();
+        change(self);
+        self.resume(node);
+    }
+
     /// Waits for a started node to exit.
     pub fn wait_end(&mut self, node: usize) -> ExitStatus {
         let mut process = self.nodes[node]

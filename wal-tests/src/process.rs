@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use check::programs;
 pub use rustix::process::Signal;
+use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use crate::stalling_disk::StallingDisk;
 
@@ -120,6 +121,13 @@ impl Process {
     pub fn signal(&self, signal: Signal) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, signal).expect("failed to signal the node");
+    }
+
+    /// Waits until all threads have stopped after SIGSTOP, or the process has exited.
+    pub(crate) fn wait_stopped(&self) {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(pid), options).expect("failed to wait for the node");
     }
 
     /// The process ID.

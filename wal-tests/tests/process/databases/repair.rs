@@ -77,9 +77,11 @@ fn open_replica_with_deleted_files_is_replaced() {
     let paths = [all, log.join("log"), pages.join("db.sqlite")];
     for (name, path) in names.iter().zip(&paths) {
         wait_rows(&mut cluster, 1, name, &[name]);
-        fs::remove_file(path)
-            .or_else(|_| fs::remove_dir_all(path))
-            .unwrap();
+        cluster.while_paused(1, |_| {
+            fs::remove_file(path)
+                .or_else(|_| fs::remove_dir_all(path))
+                .unwrap();
+        });
     }
     cluster.wait("the report", |cluster| {
         let health = client()
@@ -108,8 +110,8 @@ fn database_that_is_deleted_on_every_node_leaves_copies() {
     wait_replicated(&mut cluster, &["acme"]);
     (0..3).for_each(|node| wait_rows(&mut cluster, node, "acme", &["acme"]));
     let dirs = [0, 1, 2].map(|node| replica_dir(&cluster, node, &record));
-    for dir in &dirs {
-        fs::remove_dir_all(dir).unwrap();
+    for (node, dir) in dirs.iter().enumerate() {
+        cluster.while_paused(node, |_| fs::remove_dir_all(dir).unwrap());
     }
     let list = |dir: PathBuf| dir.read_dir().into_iter().flatten().flatten();
     for dir in dirs {

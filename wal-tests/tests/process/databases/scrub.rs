@@ -140,8 +140,9 @@ fn only_replica_restores_its_files_while_it_is_open() {
         "default",
         "CREATE TABLE t AS SELECT 'default' AS v",
     );
+    let address = cluster.address(0).to_owned();
     let checkpoint = |name| {
-        let response = client().post(&at(cluster.address(0), name), "/reap", "", b"");
+        let response = client().post(&at(&address, name), "/reap", "", b"");
         assert_eq!(response.unwrap().status, 200);
     };
     for name in ["acme", "default"] {
@@ -163,7 +164,7 @@ fn only_replica_restores_its_files_while_it_is_open() {
             insert(&cluster, 0, "default", "x");
             execute(cluster.address(0), "default", "DELETE FROM t WHERE v = 'x'");
             checkpoint("default");
-            damage(&default.join(file));
+            cluster.while_paused(0, |_| damage(&default.join(file)));
             assert_counts(&scrub(&cluster, &[]), [2, 1, 0]);
         }
     }
@@ -172,7 +173,7 @@ fn only_replica_restores_its_files_while_it_is_open() {
     assert_counts(&scrub(&cluster, &[]), [2, 0, 1]);
     remove(&moved);
     assert_counts(&scrub(&cluster, &[]), [2, 1, 0]);
-    remove(&named);
+    cluster.while_paused(0, |_| remove(&named));
     wait_restored(&mut cluster, "acme");
     assert_counts(&scrub(&cluster, &[]), [3, 0, 0]);
     cluster.kill(0);
@@ -216,7 +217,7 @@ fn last_copy_neither_sleeps_nor_closes_on_a_full_disk() {
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
     disk.leave_free(4 << 20);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
-    remove(&dir);
+    cluster.while_paused(0, |_| remove(&dir));
     wait_status(&mut cluster, "corruption");
     assert_counts(&scrub(&cluster, &["-database=acme"]), [0, 0, 1]);
     wait_rows(&mut cluster, 0, "acme", &["acme"]);
@@ -251,12 +252,12 @@ fn fail_last_copy() -> Option<(ProcessCluster, Disk, PathBuf)> {
     let dir = replica_dir(&cluster, 0, &add(&cluster, "acme"));
     grow(&cluster);
     // The node starts a new segment to free space, which this file prevents.
-    cluster.pause(0);
-    fs::rename(dir.join("log"), dir.join("old-log")).unwrap();
-    fs::write(dir.join("log"), "").unwrap();
-    disk.leave_free(4 << 20);
-    remove(&dir.join("db.sqlite"));
-    cluster.resume(0);
+    cluster.while_paused(0, |_| {
+        fs::rename(dir.join("log"), dir.join("old-log")).unwrap();
+        fs::write(dir.join("log"), "").unwrap();
+        disk.leave_free(4 << 20);
+        remove(&dir.join("db.sqlite"));
+    });
     wait_status(&mut cluster, "no space to save it");
     remove(&dir.join("log"));
     Some((cluster, disk, dir))
@@ -283,25 +284,26 @@ fn failed_last_copy_does_not_prevent_a_shutdown() {
     }
 }
 
+fn wipe_and_stop(cluster: &mut ProcessCluster, node: usize) {
+    cluster.while_paused(node, |cluster| {
+        remove(cluster.data_dir(node));
+        cluster.terminate(node);
+    });
+    cluster.wait_end(node);
+}
+
 #[test]
 fn wiped_cluster_does_not_start_empty_beside_its_rescued_copies() {
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &[]);
     let create = "CREATE TABLE t AS SELECT 'a' v";
     execute(cluster.address(0), "default", create);
-    let wipe = |cluster: &mut ProcessCluster, node| {
-        cluster.pause(node);
-        remove(cluster.data_dir(node));
-        cluster.terminate(node);
-        cluster.resume(node);
-        cluster.wait_end(node);
-    };
     cluster.wait_converged();
-    wipe(&mut cluster, 2);
+    wipe_and_stop(&mut cluster, 2);
     assert_eq!(rescued_rows(cluster.data_dir(2)), "a");
     restart(&mut cluster, &[2]);
     cluster.assert_identical();
 
-    (0..3).for_each(|node| wipe(&mut cluster, node));
+    (0..3).for_each(|node| wipe_and_stop(&mut cluster, node));
     // A checkpoint after the deletion would have left this file.
     fs::write(cluster.data_dir(2).join("checkpoint"), "record").unwrap();
     cluster.start_node(2);
@@ -322,7 +324,7 @@ fn last_copy_outlasts_a_checkpoint_and_a_shutdown() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[NO_BACKGROUND]);
     let dir = cluster.data_dir(0).to_owned();
     execute(cluster.address(0), "default", "CREATE TABLE t(v)");
-    remove(&dir);
+    cluster.while_paused(0, |_| remove(&dir));
     insert(&cluster, 0, "default", "a");
     let checkpoint = client().post(cluster.address(0), "/reap", "", b"");
     assert_ne!(checkpoint.unwrap().status, 200);
@@ -333,8 +335,7 @@ fn last_copy_outlasts_a_checkpoint_and_a_shutdown() {
     insert(&cluster, 0, "default", "b");
     // Another name of the main file does not preserve the commits in the WAL.
     fs::hard_link(dir.join("db.sqlite"), dir.with_extension("link")).unwrap();
-    remove(&dir);
-    cluster.stop(0);
+    wipe_and_stop(&mut cluster, 0);
     assert_eq!(rescued_rows(&dir), "a,b");
 }
 

@@ -597,7 +597,7 @@ fn deleted_archive_of_a_sleeper_is_uploaded_again() {
             archive.toggle_outage_of_databases();
             fixture::wait_healthy(&mut cluster);
         }
-        fs::remove_dir_all(archive.path(folder)).unwrap();
+        cluster.while_paused(0, |_| fs::remove_dir_all(archive.path(folder)).unwrap());
         wait_unrecoverable(&mut cluster);
         archive.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
         if has_gap {
