@@ -31,8 +31,8 @@ pub struct BackupFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub sql: bool,
     /// Back up only these tables (comma-separated). Implies -sql.
-    #[arg(long, value_name = "LIST")]
-    pub tables: Option<String>,
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub tables: Option<Vec<String>>,
     /// Compact the backup with VACUUM, which removes free pages.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -71,7 +71,7 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
             .map(|(_, text)| *text),
     );
     if let Some(tables) = &flags.tables {
-        path = format!("{path}tables={}", percent_encode(tables));
+        path = format!("{path}tables={}", percent_encode(&tables.join(",")));
     }
     let cluster = Cluster::new(&flags.cluster)?;
     if file == Path::new("-") {

@@ -27,8 +27,13 @@ pub struct ChangesFlags {
     #[arg(long, value_name = "POSITION", conflicts_with = "action")]
     pub from: Option<String>,
     /// Print only the changes of these tables (comma-separated).
-    #[arg(long, value_name = "LIST", conflicts_with = "action")]
-    pub tables: Option<String>,
+    #[arg(
+        long,
+        value_name = "LIST",
+        value_delimiter = ',',
+        conflicts_with = "action"
+    )]
+    pub tables: Option<Vec<String>>,
     /// Action to perform (default: print the changes).
     pub action: Option<ChangesAction>,
 }

@@ -28,8 +28,8 @@ pub struct ImportFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub replace: bool,
     /// Load only these tables (comma-separated). Other tables are not changed.
-    #[arg(long, value_name = "LIST")]
-    pub tables: Option<String>,
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    pub tables: Option<Vec<String>>,
     /// SQLite database file or SQL dump to load, optionally compressed with gzip.
     pub file: PathBuf,
 }
@@ -72,7 +72,7 @@ pub fn load_into_empty(
 /// Describes what a load of these tables, or of a whole database, would overwrite.
 pub(crate) fn existing(
     cluster: &Cluster,
-    tables: Option<&str>,
+    tables: Option<&[String]>,
 ) -> Result<Option<String>, ClientError> {
     let sql = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND type != 'trigger'";
     let response = cluster.json(&format!("/db/query?q={}", percent_encode(sql)))?;
@@ -86,7 +86,7 @@ pub(crate) fn existing(
     let description = if let Some(tables) = tables {
         names.retain(|name| {
             tables
-                .split(',')
+                .iter()
                 .any(|table| table.trim().eq_ignore_ascii_case(name))
         });
         format!("the existing table {} at {node}", names.join(", table "))
@@ -103,14 +103,14 @@ pub(crate) fn existing(
 pub(crate) fn load(
     cluster: &Cluster,
     file: &Path,
-    tables: Option<&str>,
+    tables: Option<&[String]>,
     replace: bool,
     archived: Option<&Settings>,
 ) -> Result<Value, ClientError> {
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
-        query = format!("{query}&tables={}", percent_encode(tables));
+        query = format!("{query}&tables={}", percent_encode(&tables.join(",")));
     } else if let Some(archived) = archived {
         if let Some(ClusterId(identity)) = archived.identity {
             query = format!("{query}&identity={identity}");
@@ -127,12 +127,12 @@ pub(crate) fn load(
         (node, None) => format!("{node}/console/"),
     };
     let loaded = match tables {
-        Some(tables) if tables.contains(',') => format!("tables {tables}"),
-        Some(table) => format!("table {table}"),
+        Some([table]) => format!("table {table}"),
+        Some(tables) => format!("tables {}", tables.join(",")),
         None => file.to_string(),
     };
     print_line(format!("Loaded {loaded}. Browse the data at {console}"));
-    let tables: Option<Vec<_>> = tables.map(|list| list.split(',').map(str::trim).collect());
+    let tables: Option<Vec<_>> = tables.map(|list| list.iter().map(|name| name.trim()).collect());
     Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
 }
 

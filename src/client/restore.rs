@@ -38,8 +38,8 @@ pub struct RestoreFlags {
     pub list: bool,
     /// Restore only these tables (comma-separated), with their indexes and triggers, into the
     /// running cluster. Other tables are not changed.
-    #[arg(long, value_name = "LIST", conflicts_with_all = ["to", "list"])]
-    pub tables: Option<String>,
+    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["to", "list"])]
+    pub tables: Option<Vec<String>>,
     /// Backup file (SQLite database or SQL dump), or archive URL as in -archive.
     pub from: String,
     /// Output file for a restore from an archive, or a directory to write restored.db into. Without
@@ -259,7 +259,7 @@ fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Va
 pub(crate) fn load_backup(
     cluster: &Cluster,
     file: &Path,
-    tables: Option<&str>,
+    tables: Option<&[String]>,
     is_confirmed: bool,
     archived: Option<&Settings>,
 ) -> Result<Value, ClientError> {

@@ -61,7 +61,7 @@ pub(super) fn print(cluster: &Cluster, flags: &ChangesFlags) -> Result<(), Clien
 
 /// Points out misspelled names. Does nothing if the lookup fails, as it does without the `query`
 /// permission. A missing table is not an error: it may have been dropped, or be created later.
-fn warn_of_missing_tables(cluster: &Cluster, tables: &str) {
+fn warn_of_missing_tables(cluster: &Cluster, tables: &[String]) {
     let sql =
         percent_encode("SELECT json_group_array(name) FROM sqlite_schema WHERE type = 'table'");
     let response = cluster
@@ -74,8 +74,8 @@ fn warn_of_missing_tables(cluster: &Cluster, tables: &str) {
         return;
     };
     for name in tables
-        .split(',')
-        .map(str::trim)
+        .iter()
+        .map(|name| name.trim())
         .filter(|name| !name.is_empty())
     {
         if !existing
@@ -111,7 +111,7 @@ impl Feed<'_> {
     fn print_response(&mut self) -> Result<(), ClientError> {
         let mut path = format!("/db/changes?from={}", percent_encode(&self.position));
         if let Some(tables) = &self.flags.tables {
-            path = format!("{path}&tables={}", percent_encode(tables));
+            path = format!("{path}&tables={}", percent_encode(&tables.join(",")));
         }
         if self.flags.follow {
             path.push_str("&follow");

@@ -5,7 +5,7 @@
 //! | `transaction` | flag | off | run all statements in one transaction |
 //! | `level` | one of five | `weak` | read consistency level; case-insensitive |
 //! | `fmt` | one of three | `binary` | `/db/backup` |
-//! | `tables` | text | all | `/db/backup` as SQL, `/db/load`: these only |
+//! | `tables` | list | all | `/db/backup` as SQL, `/db/load`: these only; every value counts |
 //! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
 //! | `strict_quotes` | flag or `false` | by API | double quotes enclose only names |
 //! | `errors` | `v1` or `v2` | both | the fields of a failed statement |
@@ -213,10 +213,12 @@ impl Parameters {
         }
     }
 
-    /// Returns the comma-separated names in `tables`.
+    /// Returns the comma-separated names in all values of `tables`. Many HTTP libraries encode a
+    /// list by repeating its key, and a backup or a feed must not omit the later tables.
     #[must_use]
     pub fn tables(&self) -> Vec<String> {
-        let names = self.text("tables").unwrap_or_default().split(',');
+        let lists = self.values.iter().filter(|(name, _)| name == "tables");
+        let names = lists.flat_map(|(_, list)| list.split(','));
         let names = names.map(str::trim).filter(|name| !name.is_empty());
         names.map(str::to_owned).collect()
     }

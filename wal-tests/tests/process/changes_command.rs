@@ -242,6 +242,42 @@ fn readable_output_is_escaped_and_filtered() {
 }
 
 #[test]
+fn repeated_lists_of_tables_are_combined() {
+    let cluster = &mut start_capturing(1);
+    let names = ["alpha", "beta", "gamma"];
+    for name in names {
+        write(cluster, &[&format!("CREATE TABLE {name}(v)")]);
+    }
+    let assert_selected = |text: &str| {
+        let found = names.map(|name| text.contains(name));
+        assert_eq!(found, [true, true, false], "{text}");
+    };
+    for path in ["/db/changes?from=start", "/db/backup?fmt=sql"] {
+        let path = format!("{path}&tables=alpha&tables=beta");
+        assert_selected(
+            &cluster
+                .client()
+                .get(cluster.address(0), &path)
+                .unwrap()
+                .body,
+        );
+    }
+    let [alpha, beta] = ["-tables=alpha", "-tables=beta"];
+    assert_selected(&run(cluster, &["changes", alpha, beta]));
+    assert_selected(&run(cluster, &["backup", alpha, beta, "-"]));
+
+    let dir = scratch::on_disk();
+    let backup = &format!("{}/backup.db", dir.path().display());
+    run(cluster, &["backup", backup]);
+    write(cluster, &["DROP TABLE gamma"]);
+    for command in ["import", "restore"] {
+        write(cluster, &["DROP TABLE alpha", "DROP TABLE beta"]);
+        run(cluster, &[command, alpha, beta, backup]);
+        assert_selected(&run(cluster, &["shell", ".tables"]));
+    }
+}
+
+#[test]
 fn follow_fails_when_capture_is_off_or_has_a_gap() {
     let mut cluster = start_capturing(1);
     let status = |cluster: &ProcessCluster| {
