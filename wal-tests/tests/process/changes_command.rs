@@ -491,6 +491,9 @@ fn guide_mirror_stays_equal_through_faults() {
     write(cluster, &MIRROR_SCHEMA);
     let mut mirror = Mirror::start(cluster, &file);
     mirror.program.expect_line();
+    let mut second = Mirror::start(cluster, &file).program;
+    assert_eq!(second.finish().0, Some(1));
+    assert!(second.stderr().contains("another process"));
     write(cluster, &MIRROR_CHANGES);
     mirror.wait_equal(cluster);
     run(cluster, &["backup", backup]);
