@@ -209,7 +209,8 @@ impl Maintenance {
     /// The archive can thus seem too far behind to serve, when it lacks only the newest entries.
     fn archive_purge_limit(&self) -> Option<u64> {
         let archived = self.archive.as_ref()?.lock().index;
-        let newest = self.log.index_of_tail(LAG_BYTES_MIN).saturating_sub(1);
+        let kept_bytes = self.lag_bytes_max().min(LAG_BYTES_MIN);
+        let newest = self.log.index_of_tail(kept_bytes).saturating_sub(1);
         Some(archived.max(newest))
     }
 
