@@ -84,11 +84,15 @@ fn returning_node_catches_up_unasked() {
         // A node that is killed before it has removed its mark would wake the group by itself.
         wait_at_rest(&mut cluster, std::slice::from_ref(&record));
         cluster.kill(killed[0]);
+        let identity_file = replica_dir(&cluster, 2, &record).join("identity");
+        let identity = std::fs::read(&identity_file).unwrap();
         insert(&cluster, 0, "acme", value);
         wait_asleep(&mut cluster, &record);
         killed[1..].iter().for_each(|&node| cluster.kill(node));
         restart(&mut cluster, killed);
         wait_stored(&mut cluster, 2, &record, value);
+        // If the lag were forgotten, the replica would be taken for an old copy, and replaced.
+        assert_eq!(std::fs::read(&identity_file).unwrap(), identity);
     }
     wait_asleep(&mut cluster, &record);
 }
