@@ -119,7 +119,7 @@ pub enum HeaderError {
     /// The page size is not a power of two from 512 to 65536.
     #[error("invalid page size {0}")]
     PageSize(u32),
-    /// The read or write format version is neither 1 nor 2.
+    /// The read or write format version is neither 1 nor 2, or the schema format is above 4.
     #[error("unknown file format version")]
     FormatVersion,
     /// The text encoding is neither UTF-8 nor UTF-16.
@@ -313,7 +313,8 @@ impl Header {
         if !(512..=65536).contains(&page_bytes) || !page_bytes.is_power_of_two() {
             return Err(HeaderError::PageSize(page_bytes));
         }
-        if !matches!(header[18..20], [1 | 2, 1 | 2]) {
+        // SQLite checks only the lowest byte of the schema format, but the switch checks all four.
+        if !matches!(header[18..20], [1 | 2, 1 | 2]) || read_u32(header, 44) > 4 {
             return Err(HeaderError::FormatVersion);
         }
         let is_utf16 = match read_u32(header, 56) {
