@@ -16,6 +16,7 @@ use wallaby_http::hrana::plan::Plan;
 use wallaby_http::hrana::request::Pipeline;
 use wallaby_http::hrana::response::{self, Continuation};
 
+use super::messages;
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};
 
@@ -35,8 +36,9 @@ const EXPANDED_BYTES_MAX: usize = 16 << 10;
 pub fn hrana(data: &[u8]) -> Verdict {
     let key = BatonKey::new(&[7; 32], "user");
     assert!(key.verify(&String::from_utf8_lossy(data)).is_err());
-    let session = bounded(BOUND, data.len(), || Session::decode(data));
-    let decoded = bounded(BOUND, data.len(), || Stream::decode(data));
+    // A session is encoded like a message, and the history of a transaction has nested lists.
+    let session = bounded(messages::BOUND, data.len(), || Session::decode(data));
+    let decoded = bounded(messages::BOUND, data.len(), || Stream::decode(data));
     let mut is_accepted = decoded.is_some();
     let mut stream = decoded.unwrap_or_default();
     if let Some(session) = session {

@@ -63,7 +63,7 @@ fn text(error: codec::CodecError) -> String {
 /// serde preallocates a list for its announced length, up to 1 MiB (`size_hint::cautious`), and
 /// lists nest four deep. A small message can also claim a string of up to 1 MiB. In a parameter
 /// list, a one-byte value takes 56 bytes, and lists grow by doubling.
-const BOUND: Bound = Bound {
+pub(super) const BOUND: Bound = Bound {
     per_byte: 256,
     constant: 6 << 20,
 };
