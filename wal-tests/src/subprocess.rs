@@ -65,8 +65,9 @@ pub fn isolated_output<T: FnOnce()>(body: T) -> Output {
     child.output
 }
 
-/// Runs `body` under deterministic simulation: a virtual clock and a thread schedule derived from
-/// the seed. Elections, leases and timeouts take no real time, and machine load has no effect.
+/// Runs `body` with a virtual clock and a thread schedule derived from the seed. Elections, leases
+/// and timeouts take no real time. Files and sockets stay real, and two runs of one seed can
+/// diverge, so a test must pass under every schedule.
 ///
 /// The test binary must invoke [`intercept_libc!`](crate::intercept_libc). The body must not block
 /// outside the simulation, for example on another process or on a blocking socket.

@@ -53,7 +53,9 @@ fn databases_in_use_stay_open_up_to_the_limit() {
         }
         // A new database takes the place of another than the one that has just woken.
         assert_eq!(wakes_to_write(&cluster, unused), 3);
-        add(PLACES + 1);
+        let new = add(PLACES + 1);
+        // A majority commits, so the third replica of the new database may still be opening.
+        wakes_to_write(&cluster, &[new]);
         assert_eq!(wakes_to_write(&cluster, unused), 0);
     });
 }
