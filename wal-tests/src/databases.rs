@@ -142,6 +142,22 @@ pub fn wait_settled(cluster: &mut ProcessCluster) {
     });
 }
 
+/// Waits until a node other than `except` leads a database, and returns it.
+#[track_caller]
+pub fn wait_leader(cluster: &mut ProcessCluster, name: &str, except: Option<usize>) -> usize {
+    cluster.wait(&format!("a leader of {name}"), |cluster| {
+        let leads = |node: &usize| {
+            let address = at(cluster.address(*node), name);
+            let state = client().json(&address, "/status?key=store.raft.state");
+            state.is_ok_and(|state| state == "Leader")
+        };
+        (0..cluster.size())
+            .filter(|node| Some(*node) != except)
+            .find(leads)
+            .ok_or_else(String::new)
+    })
+}
+
 /// Whether a running node has a file of the database of a [`record`] open. Needs Linux.
 #[must_use]
 #[track_caller]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, execute, query};
+use wal_tests::databases::{at, client, create, execute, query, wait_leader};
 use wal_tests::links::{Links, Path, Rule};
 use wal_tests::partition::prepare_behind_proxies;
 use wal_tests::seed::seed;
@@ -25,24 +25,8 @@ fn start(lease: &str) -> (ProcessCluster, Links, usize) {
     create(cluster.address(0), "a");
     execute(cluster.address(0), "a", "CREATE TABLE t AS SELECT 0 AS n");
     wal_tests::databases::wait_settled(&mut cluster);
-    let leader = wait_leader(&mut cluster, None);
+    let leader = wait_leader(&mut cluster, "a", None);
     (cluster, links, leader)
-}
-
-fn wait_leader(cluster: &mut ProcessCluster, except: Option<usize>) -> usize {
-    cluster.wait("a leader of the database", |cluster| {
-        let leads = |node: &usize| {
-            let state = client().json(
-                &at(cluster.address(*node), "a"),
-                "/status?key=store.raft.state",
-            );
-            state.is_ok_and(|state| state == "Leader")
-        };
-        (0..3)
-            .filter(|node| Some(*node) != except)
-            .find(leads)
-            .ok_or_else(String::new)
-    })
 }
 
 fn is_readable(cluster: &ProcessCluster, node: usize, level: &str) -> bool {
@@ -109,7 +93,7 @@ fn cut_link_deposes_no_quiet_leader() {
     for node in [cut, other] {
         links.set(node, leader, Rule::Cut);
     }
-    let next = wait_leader(&mut cluster, Some(leader));
+    let next = wait_leader(&mut cluster, "a", Some(leader));
     execute(cluster.address(next), "a", RAISE);
     assert!(!is_readable(&cluster, leader, "weak"));
     links.set_all(Rule::Open);

@@ -142,12 +142,11 @@ fn followers_do_not_keep_archived_entries_in_their_reserve() {
     }
 }
 
-#[test]
-fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
+fn fail_over_on_full_disks(name: &str) {
     let dir = scratch::in_memory();
     let [archive, away, copy] = ["archive", "away", "copy.db"].map(|name| dir.path().join(name));
     let url = format!("file://{}", archive.display());
-    let Some((mut cluster, disks)) = start(&["-archive", &url]) else {
+    let Some((mut cluster, disks)) = start(&["-archive", &url, "-database-sleep-after=1h"]) else {
         return;
     };
     std::fs::write(&away, "not a directory").unwrap();
@@ -155,25 +154,33 @@ fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
     let wait_archived = |cluster: &mut ProcessCluster, megabytes: u64| {
         cluster.wait("the archive", |_| {
             drop(std::fs::remove_file(&copy));
-            let output = run(&["restore", &url, copy.to_str().unwrap()]);
+            let output = run(&["restore", "-database", name, &url, copy.to_str().unwrap()]);
             let bytes = copy.metadata().map_or(0, |file| file.len());
             (bytes > megabytes * 1_000_000)
                 .then_some(())
                 .ok_or(format!("{output:?}"))
         });
     };
-    let leader = cluster.wait_leader();
-    let address = cluster.address(leader).to_owned();
-    super::create(&cluster, leader);
+    if name != "default" {
+        databases::create(cluster.address(0), name);
+    }
+    databases::execute(cluster.address(0), name, super::CREATE);
+    let address = databases::at(cluster.address(0), name);
     super::insert_megabytes(&mut cluster, &address, 10);
     wait_archived(&mut cluster, 10);
 
     // The next leader cannot learn what is archived before it has to purge.
     toggle_outage();
     super::insert_megabytes(&mut cluster, &address, 3);
-    cluster.wait_converged();
+    for node in cluster.addresses() {
+        cluster.wait("the last rows", |cluster| {
+            let (address, sql) = (databases::at(&node, name), "SELECT count(*) FROM t");
+            cluster.client().query(&address, "linearizable", sql)
+        });
+    }
+    let leader = databases::wait_leader(&mut cluster, name, None);
     cluster.kill(leader);
-    cluster.wait_leader();
+    databases::wait_leader(&mut cluster, name, Some(leader));
     let survivors = [(leader + 1) % 3, (leader + 2) % 3];
     for node in survivors {
         disks[node].leave_free(5 * MIB);
@@ -181,7 +188,8 @@ fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
     for node in survivors {
         cluster.wait("the log to be purged", |cluster| {
             let path = "/status?key=wallaby.log_bytes";
-            let bytes = cluster.client().json(cluster.address(node), path)?;
+            let address = databases::at(cluster.address(node), name);
+            let bytes = cluster.client().json(&address, path)?;
             bytes
                 .as_u64()
                 .filter(|bytes| *bytes < 9 * MIB)
@@ -191,6 +199,16 @@ fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
     toggle_outage();
     wait_archived(&mut cluster, 13);
     assert!((0..3).all(|node| !cluster.log_text(node).contains("reason=Gap")));
+}
+
+#[test]
+fn failover_on_full_disks_leaves_no_gap_in_the_archive() {
+    fail_over_on_full_disks("default");
+}
+
+#[test]
+fn failover_on_full_disks_leaves_no_gap_in_the_archive_of_a_named_database() {
+    fail_over_on_full_disks("acme");
 }
 
 #[test]
