@@ -166,8 +166,9 @@ fn fail_over_on_full_disks(name: &str) {
     }
     databases::execute(cluster.address(0), name, super::CREATE);
     let address = databases::at(cluster.address(0), name);
-    super::insert_megabytes(&mut cluster, &address, 10);
-    wait_archived(&mut cluster, 10);
+    // A named database checkpoints after 8 MiB, which must let it purge unarchived entries.
+    super::insert_megabytes(&mut cluster, &address, 7);
+    wait_archived(&mut cluster, 7);
 
     // The next leader cannot learn what is archived before it has to purge.
     toggle_outage();
@@ -192,12 +193,12 @@ fn fail_over_on_full_disks(name: &str) {
             let bytes = cluster.client().json(&address, path)?;
             bytes
                 .as_u64()
-                .filter(|bytes| *bytes < 9 * MIB)
+                .filter(|bytes| *bytes < 8 * MIB)
                 .ok_or(bytes.to_string())
         });
     }
     toggle_outage();
-    wait_archived(&mut cluster, 13);
+    wait_archived(&mut cluster, 10);
     assert!((0..3).all(|node| !cluster.log_text(node).contains("reason=Gap")));
 }
 
