@@ -97,8 +97,9 @@ pub(super) fn divergence(member: &Progress, leader: &Progress) -> Option<Problem
     (leader.has_same_database(member) == Some(false)).then(|| {
         Problem::critical(
             format!("The node's database differs from the leader's at index {index}."),
-            "Stop the node, keep its data directory for a bug report, and start it with an empty \
-             one. It then receives a snapshot from the leader.",
+            "If any node was started from an old copy of its data, this one may be right: wipe no \
+             node, and see `wallaby help recovery`. Otherwise stop it, keep its data directory for \
+             a bug report, and start it with an empty one.",
         )
     })
 }
@@ -149,6 +150,7 @@ mod tests {
         for (index, hash, differs) in [(5, "a", false), (5, "b", true), (4, "b", false)] {
             let found = divergence(&progress(index, hash), &progress(5, "a"));
             assert_eq!(found.is_some(), differs, "{index} {hash}");
+            assert_eq!(format!("{found:?}").contains("old copy"), differs);
         }
     }
 }
