@@ -120,6 +120,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         config.host.database.discovery = Some(Arc::new(discovery));
     }
     config.host.database.recovery = peers_file::read(&config.data_dir)?;
+    config.host.credential_store = http_config::credential_store(&http.options);
     if config.only_checks {
         check_files(&config)?;
         tracing::info!("the configuration is valid");
@@ -138,7 +139,6 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         noted.map_err(|source| ServeError::System { what, source })?;
     }
     config.host.database.extensions = extensions::open(&config.extensions, &config.data_dir)?;
-    config.host.credential_store = http_config::credential_store(&http.options);
     config.host.compared_settings = compared_settings::of(&config, &http.options);
     config.host.database.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";
@@ -161,8 +161,10 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     served
 }
 
-/// Reads the keys and loads the extensions, without touching the data directory or a store.
+/// Checks `-auth`, the keys and the extensions, without changing the data directory or a store.
 fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
+    let has_users = config.host.credential_store.is_some();
+    replica::check_auth(&config.host.database, has_users)?;
     if let Some(file) = &config.host.cluster_key {
         transport::ClusterKey::read(file).map_err(runtime::error::Error::from)?;
     }

@@ -61,7 +61,7 @@ impl Host {
     pub fn open(config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(async move {
             replica::take_data_dir(&config.node, &config.database)?;
-            replica::check_auth(&config.database, config.credential_store.is_some())?;
+            replica::record_auth(&config.database, config.credential_store.is_some())?;
             configure_sqlite(&config)?;
             let config = Arc::new(config);
             // A rebuilt node has a new id, so it needs a new endpoint too.

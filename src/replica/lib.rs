@@ -69,7 +69,7 @@ pub use scrub::{ScrubError, ScrubMode};
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::{DirectoryLock, Resources, Slot};
-pub use store::data_dir::{check_auth, take_data_dir};
+pub use store::data_dir::{check_auth, record_auth, take_data_dir};
 pub use store::disk_space::reserve as disk_reserve_bytes;
 pub use store::disk_watch::DISK_WATCH_INTERVAL;
 pub use store::member_list::has_joined;

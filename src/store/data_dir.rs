@@ -54,27 +54,38 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
     Ok(())
 }
 
-/// Keeps a node that has had users from starting without them by mistake. The file `auth-enabled`
-/// records that it had. Blocks.
+/// Keeps a node that has had users from starting without them by mistake. Blocks.
 ///
 /// # Errors
 ///
-/// `Configuration` if the users are missing, and `Io` if the file cannot be changed.
+/// `Configuration` if the users are missing, and `Io` if the data directory cannot be read.
 pub fn check_auth(options: &DatabaseConfig, has_users: bool) -> Result<(), Error> {
+    if has_users || options.is_auth_off || !is_used(&options.data_dir.join(AUTH_ENABLED))? {
+        return Ok(());
+    }
+    Err(Error::Configuration(
+        "this node has required a login, but -auth is missing; start it with the users file, or \
+         with `-auth off` to give every client full access"
+            .to_owned(),
+    ))
+}
+
+/// Records in the file `auth-enabled` whether the node has users. Blocks.
+///
+/// # Errors
+///
+/// Those of [`check_auth`], and `Io` if the file cannot be changed.
+pub fn record_auth(options: &DatabaseConfig, has_users: bool) -> Result<(), Error> {
+    check_auth(options, has_users)?;
     let marker = options.data_dir.join(AUTH_ENABLED);
     match (is_used(&marker)?, has_users) {
         (false, true) => match identity::write_durably(&options.data_dir, AUTH_ENABLED, &[]) {
             Err(error) if error.is_disk_full() => Ok(()),
             written => written,
         },
-        (true, false) if options.is_auth_off => {
+        (true, false) => {
             fs::remove_file(&marker).map_err(Error::io(format!("remove {}", marker.display())))
         }
-        (true, false) => Err(Error::Configuration(
-            "this node has required a login, but -auth is missing; start it with the users file, \
-             or with `-auth off` to give every client full access"
-                .to_owned(),
-        )),
         _ => Ok(()),
     }
 }

@@ -325,9 +325,11 @@ fn configuration_is_checked_beside_a_running_node() {
     let check = || process::run(&[&["serve", "-check-config"], &flags[..], &[dir]].concat());
     assert!(check().status.success());
     for flag in ["-cluster-key", "-extensions-path"] {
-        let checked = process::run(&["serve", "-check-config", flag, "/missing", dir]);
+        let checked = process::run(&["serve", "-check-config", "-auth=off", flag, "/missing", dir]);
         assert!(!checked.status.success() && format!("{checked:?}").contains("/missing"));
     }
+    let checked = process::run(&["serve", "-check-config", dir]);
+    assert!(!checked.status.success() && format!("{checked:?}").contains("-auth is missing"));
     let mut bob = user("bob", &["all"]);
     bob["database"] = json!(["acme"]);
     file.replace(&json!([harness_user(), bob]).to_string());
