@@ -58,11 +58,12 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     let mut path = "/db/backup?".to_owned();
     let is_sql = flags.sql || flags.tables.is_some();
+    let is_implicit = flags.cluster.database_name()?.is_none();
     let options = [
         (is_sql, "fmt=sql&"),
         (flags.vacuum, "vacuum&"),
         (flags.compress, "compress&"),
-        (flags.cluster.database_name()?.is_none(), "implicit&"),
+        (is_implicit, "implicit&"),
     ];
     path.extend(
         options
@@ -77,7 +78,10 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
     if file == Path::new("-") {
         return transfer::print(&cluster, &path, io::stdout());
     }
-    let (summary, json) = save(&cluster, &path, file, flags.replace)?;
+    let (mut summary, json) = save(&cluster, &path, file, flags.replace)?;
+    if is_implicit {
+        summary += "\nThe file holds one database; back up any others with -database NAME";
+    }
     report(summary, &json);
     Ok(())
 }

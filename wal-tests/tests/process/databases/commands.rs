@@ -102,6 +102,7 @@ fn commands_act_only_on_the_selected_database() {
         ("shell -database .. .dump", 1, "invalid database"),
         ("shell -database missing .dump", 1, "not found"),
         ("backup -sql -", 0, "'own'"),
+        ("backup own.db", 0, "any others with -database"),
         ("backup -token TOKEN a.db", 0, "a.db"),
         ("import -token TOKEN -replace a.db", 1, "permission denied"),
         ("status -token TOKEN -wait", 1, "may not see"),
