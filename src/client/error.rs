@@ -284,7 +284,7 @@ pub enum UsageError {
     #[error("an upgrade is finalized for the whole cluster; omit the node")]
     UnexpectedNode,
     /// This URL has no endpoint `/finalize`.
-    #[error("{0} cannot finalize an upgrade; upgrade all nodes first, and name no database")]
+    #[error("{0} or its leader cannot finalize; upgrade all nodes first, and name no database")]
     CannotFinalize(String),
     /// The named node is not in the cluster.
     #[error("{name:?} is not a member of the cluster; the members are {}", members.join(", "))]
