@@ -89,7 +89,7 @@ impl Mixed {
         let binary = env::var_os("WAL_AARCH64_BINARY").map_or(built, PathBuf::from);
         if !cfg!(target_arch = "x86_64") || !binary.exists() {
             println!(
-                "skipped: this test needs an x86-64 host and {}; see `wallaby help platforms`",
+                "skipped: this test needs an x86-64 host and {}; see CONTRIBUTING.md",
                 binary.display()
             );
             return None;
