@@ -37,6 +37,7 @@ impl HealthMonitor {
         let [mut reads, mut writes] =
             [RequestClass::Read, RequestClass::Write].map(FailureRate::new);
         while health.failure().is_none() {
+            self.refresh_for_waiting_write().await;
             let (problem, waiting_since) = write_wait.sample(self).unzip();
             if problem.is_none() && write_wait.is_contended() {
                 writes.forget(&health.outcomes);

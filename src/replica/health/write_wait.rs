@@ -104,6 +104,15 @@ impl WriteWait {
 }
 
 impl HealthMonitor {
+    /// A named replica rarely polls its members, but only the leader's current report can explain
+    /// why a write of this node waits.
+    pub(super) async fn refresh_for_waiting_write(&self) {
+        let oldest = self.active_requests.oldest_write();
+        if oldest.is_some_and(|since| since.elapsed() >= BUSY_AFTER) {
+            self.progress.refresh().await;
+        }
+    }
+
     /// Whether this node's writer runs a long batch, transaction or commit, or has a backlog.
     pub(super) fn is_writer_busy(&self) -> bool {
         let activity = self.writes.activity();

@@ -3,9 +3,13 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpStream;
+use std::time::Duration;
 
+use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{client, execute, is_open, replica_dir, token, wait_asleep};
+use wal_tests::databases::{
+    client, execute, is_open, query, replica_dir, token, wait_asleep, wait_leader,
+};
 use wal_tests::process;
 use wal_tests::raw_socket::post_bytes;
 
@@ -167,6 +171,29 @@ fn sleeping_replica_without_its_log_is_replaced_unasked() {
     assert_status(&cluster, &["-stop", "node3", WAIT], 0, &[]);
     cluster.kill(2);
     wait_rows(&mut cluster, 1, "acme", &["acme"]);
+}
+
+#[test]
+fn migration_through_a_follower_raises_no_alarm() {
+    let mut cluster = ProcessCluster::start(2, &Formation::Expect, &[]);
+    add(&cluster, "acme");
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    let follower = 1 - wait_leader(&mut cluster, "acme", None);
+    let address = cluster.address(follower);
+    // A replica polls its members often only for its first seconds.
+    for _ in 0..12 {
+        let _ = query(address, "acme", "SELECT 1");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    let migration = json!([
+        "INSERT INTO t WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x FROM c) \
+         SELECT count(*) FROM c"
+    ]);
+    let path = "/d/acme/db/execute?timeout=12s";
+    let response = client().send("POST", address, path, &[], &migration);
+    assert!(response.unwrap().status >= 409, "the write must time out");
+    let log = cluster.log_text(follower);
+    assert!(!log.contains("write_wait"), "{log}");
 }
 
 #[test]
