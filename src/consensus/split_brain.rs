@@ -8,6 +8,9 @@
 //! * If they dial only later, for example after a partition, the check `split_brain` fails. A
 //!   single-node cluster also stops serving if the dialer is a leader. A voter without a quorum
 //!   must not have that effect: it may be a leftover of the cluster that this one has replaced.
+//!
+//! The same check fails if a cluster that was replaced with `peers.json` has a quorum. Both
+//! clusters then keep serving, because only the operator knows whether the recovery was a mistake.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +18,6 @@ use crate::consensus::Consensus;
 use crate::membership::Membership;
 use runtime::checks::{Check, Problem};
 use runtime::health::Health;
-use runtime::status::MemberRole;
 use transport::{DialerRole, Endpoint, MisdirectedDial};
 
 /// Listens for the voters of a cluster that has a member at this node's address.
@@ -68,27 +70,19 @@ pub(crate) fn check(
         .iter()
         .find(|member| member.raft_id == membership.raft_id());
     endpoint.set_role(match own {
-        Some(own) if own.role == MemberRole::Leader => DialerRole::Leader,
+        Some(_) if consensus.leads_quorum() => DialerRole::Leader,
         Some(own) if own.voter => DialerRole::Voter,
         _ => DialerRole::Other,
     });
     let dial = endpoint.last_misdirected_dial();
     let dial = dial.filter(|dial| dial.at.elapsed() < DIAL_TTL);
     let foreign = dial.filter(|dial| Some(dial.cluster) != membership.cluster());
-    let problem = foreign.map(|MisdirectedDial { cluster, addr, .. }| {
-        Problem::critical(
-            format!(
-                "The node at {addr} belongs to another cluster, {cluster}, which has a member at \
-                 this node's address. Clients may be writing to both clusters."
-            ),
-            REMEDY,
-        )
-    });
+    let problem = foreign.as_ref().map(problem);
     if let Some(problem) = &problem
         && members.len() == 1
-        && foreign.is_some_and(|dial| dial.is_leader)
+        && foreign.is_some_and(|dial| dial.is_leader && !dial.is_predecessor)
     {
-        let reason = format!("{} {REMEDY}", problem.cause);
+        let reason = format!("{} {}", problem.cause, problem.remedy.trim_end_matches('.'));
         health.mark_removed(reason);
     }
     health.reported.set(Check::SplitBrain, problem);
@@ -100,6 +94,23 @@ pub(crate) fn check(
     }
 }
 
+fn problem(dial: &MisdirectedDial) -> Problem {
+    let MisdirectedDial { cluster, addr, .. } = dial;
+    let cause = format!(
+        "The node at {addr} belongs to another cluster, {cluster}, which has a member at this \
+         node's address. Clients may be writing to both clusters."
+    );
+    let remedy = if dial.is_predecessor {
+        RECOVERY_REMEDY
+    } else {
+        REMEDY
+    };
+    Problem::critical(cause, remedy)
+}
+
+const RECOVERY_REMEDY: &str = "This cluster was recovered from that one with peers.json, but that \
+    one has a quorum. Decide which data to keep. Stop the nodes that have the other data, move \
+    their data directories aside, and start them with -join.";
 const REMEDY: &str = "If this node only reuses the address of a former member, its data is intact: \
     remove that member from the other cluster, or stop that cluster, and restart this node. Only \
     if this node should be that member, move its data directory aside and start it with -join.";

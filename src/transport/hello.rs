@@ -64,9 +64,9 @@ pub enum DialerRole {
     /// A non-voter, or a node that is not a member.
     #[default]
     Other = 0,
-    /// A voter that does not lead.
+    /// A voter that does not lead a quorum.
     Voter = 1,
-    /// The leader.
+    /// The leader of a quorum.
     Leader = 2,
 }
 

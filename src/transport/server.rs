@@ -188,16 +188,17 @@ impl Session {
             validated.is_ok()
         });
         let mut verdict = validated.err().unwrap_or(HelloVerdict::Accepted);
-        if let Ok(hello) = &hello
-            && verdict != HelloVerdict::CertificateMismatch
-            && let Some(dial) = MisdirectedDial::of(hello, node, hello::canonical(connection))
-        {
-            *self.endpoint.misdirected.lock() = Some(dial);
-        }
         if verdict == HelloVerdict::ClusterMismatch
             && peer_cluster == *self.endpoint.predecessor.lock()
         {
             verdict = HelloVerdict::ClusterReplaced;
+        }
+        if let Ok(hello) = &hello
+            && verdict != HelloVerdict::CertificateMismatch
+            && let Some(dial) =
+                MisdirectedDial::of(hello, verdict, node, hello::canonical(connection))
+        {
+            *self.endpoint.misdirected.lock() = Some(dial);
         }
         match (hello, verdict) {
             (_, HelloVerdict::Accepted) => {}

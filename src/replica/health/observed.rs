@@ -51,6 +51,19 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
             format!("If this lasts, the log of node {name} and its status at {http_addr} say why."),
         ));
     }
+    if let Some(TransportError::Rejected {
+        is_replaced: true, ..
+    }) = peer.error
+    {
+        return Some(Problem::critical(
+            format!(
+                "Node {name} has formed another cluster with peers.json. Clients may be writing \
+                 to both clusters."
+            ),
+            "Decide which data to keep. Stop the nodes that have the other data, move their \
+             data directories aside, and start them with -join.",
+        ));
+    }
     let Some(TransportError::Security { reason, .. }) = &peer.error else {
         return None;
     };

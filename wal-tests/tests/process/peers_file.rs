@@ -133,6 +133,26 @@ fn sole_survivor_recovers_and_cluster_regrows() {
 }
 
 #[test]
+fn recovery_beside_a_running_quorum_is_reported_on_both_sides() {
+    let mut cluster = cluster();
+    write(&cluster, 0, 0..5);
+    cluster.kill(0);
+    cluster.wait_leader();
+    write_peers_file(&cluster, 0, &peers(&cluster, &[0]));
+    cluster.start_node(0);
+    cluster.wait_problem(0, "split_brain", &["peers.json", "directories aside"]);
+    cluster.wait_problem(1, "unreachable", &["node1", "peers.json", "critical"]);
+    write(&cluster, 1, 5..10);
+
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    let _ = cluster.assert_identical();
+    assert_rows(&cluster, 0, 10);
+}
+
+#[test]
 fn moved_nodes_recover_with_longest_log() {
     let mut cluster = cluster();
     write(&cluster, 0, 0..10);

@@ -67,19 +67,21 @@ fn wiped_node_does_not_restore_beside_its_cluster() {
 #[test]
 fn second_cluster_stops_serving_when_the_old_leader_reaches_it() {
     let mut cluster = without_first_node(&[]);
-    // A former leader may still believe that it leads, so the follower returns first.
     let leader = cluster.wait_leader();
     let follower = 3 - leader;
-    cluster.pause(leader);
     cluster.pause(follower);
+    // The leader's lease expires, and it publishes its role anew.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    cluster.pause(leader);
     cluster.start_node(0);
     cluster.wait_ready(0);
 
-    cluster.resume(follower);
+    // The former leader still believes that it leads, but has no quorum.
+    cluster.resume(leader);
     wait_first_node(&mut cluster, "/status?key=health", 200, "split_brain");
     write(&cluster, cluster.address(0), "CREATE TABLE other(v)");
 
-    cluster.resume(leader);
+    cluster.resume(follower);
     wait_first_node(&mut cluster, "/readyz", 503, "belongs to another cluster");
     let client = cluster.client();
     let body = br#"["INSERT INTO other VALUES(1)"]"#;
