@@ -103,6 +103,7 @@ impl Stores {
         operations: &DatabaseOperations,
     ) -> (Option<Archiver>, Vec<BackgroundThread>) {
         let upload_bytes = database.config().memory.upload_bytes();
+        let own = self.archive.as_ref().map(|(store, _)| store.clone());
         let archiver = self.archive.map(|(store, options)| {
             ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
@@ -114,9 +115,15 @@ impl Stores {
                 options,
             )
         });
-        let restore = self
-            .restore
-            .map(|from| ops::restore(database, from, self.restore_name, self.replaces_original));
+        let restore = self.restore.map(|from| {
+            ops::restore(
+                database,
+                from,
+                own,
+                self.restore_name,
+                self.replaces_original,
+            )
+        });
         (archiver, backup.into_iter().chain(restore).collect())
     }
 }

@@ -50,6 +50,8 @@ enum AutoRestoreError {
     EmptyArchive,
     #[error("the archived cluster required a login, but -auth is missing")]
     MissingAuth,
+    #[error("the -archive {0} already has data, which the source of -auto-restore may lack")]
+    UsedArchive(String),
 }
 
 /// Marks a data directory as awaiting a restore, so that a restart resumes it. Call this before the
@@ -64,11 +66,13 @@ pub fn mark_pending(dir: &Path) -> io::Result<()> {
 }
 
 /// Restores the database once this node leads, unless another leader does so first. Retries until
-/// it succeeds. A source that records a cluster name must have `name`. Requires a Tokio runtime.
+/// it succeeds. A source that records a cluster name must have `name`. The cluster's `archive` must
+/// be the source, or be empty. Requires a Tokio runtime.
 #[must_use]
 pub fn restore(
     database: &Database,
     source: RestoreSource,
+    archive: Option<Store>,
     name: Option<ClusterName>,
     replaces_original: bool,
 ) -> BackgroundThread {
@@ -80,6 +84,7 @@ pub fn restore(
     let task = Task {
         database: database.clone(),
         source,
+        archive,
         name,
         replaces_original,
         runtime: Handle::current(),
@@ -90,6 +95,7 @@ pub fn restore(
 struct Task {
     database: Database,
     source: RestoreSource,
+    archive: Option<Store>,
     name: Option<ClusterName>,
     replaces_original: bool,
     runtime: Handle,
@@ -115,6 +121,7 @@ impl Task {
             let remedy = match error {
                 AutoRestoreError::Archive(archive::Error::OtherCluster { .. }) => NAME_REMEDY,
                 AutoRestoreError::MissingAuth => AUTH_REMEDY,
+                AutoRestoreError::UsedArchive(_) => ARCHIVE_REMEDY,
                 _ => REMEDY,
             };
             let problem = Problem::critical(format!("-auto-restore failed: {error}"), remedy);
@@ -138,6 +145,7 @@ impl Task {
             Problem::critical(cause, REMEDY),
         );
         ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
+        self.check_archive()?;
         let (upload, archived) = match &self.source {
             RestoreSource::File(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
             RestoreSource::BackupStore(store) => match store.file() {
@@ -193,6 +201,18 @@ impl Task {
             Mark::Renamed.create(store)?;
         } else if let Some(name) = &self.name {
             store.mark_if_renamed(name)?;
+        }
+        Ok(())
+    }
+
+    /// Keeps a cluster that has lost its volumes from returning to its first data, if the flag
+    /// still names the backup or the former archive from which it once started.
+    fn check_archive(&self) -> Result<(), AutoRestoreError> {
+        if let Some(archive) = &self.archive
+            && !matches!(self.source, RestoreSource::OwnArchive(_))
+            && !Catalog::load(&archive.cached())?.is_empty()
+        {
+            return Err(AutoRestoreError::UsedArchive(archive.url().to_owned()));
         }
         Ok(())
     }
@@ -323,6 +343,9 @@ const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
                       Alternatively, load another state with `wallaby restore`, or \
                       start empty, without -auto-restore and -cluster-exists.";
+const ARCHIVE_REMEDY: &str = "To recover the cluster that wrote that archive, restart the nodes \
+                              with its URL in -auto-restore. To start from the other source, \
+                              restart them with a new -archive URL.";
 const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `-auth off` to give \
                            every client full access.";
 const NAME_REMEDY: &str = "To recover that cluster, restart with its -cluster-name. To make a copy \

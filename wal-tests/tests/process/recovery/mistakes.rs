@@ -230,6 +230,26 @@ fn existing_cluster_joins_or_restores_but_never_starts_empty() {
     assert_refuses_to_start(&mut single, 0, "mount its volume");
 }
 
+#[test]
+fn outdated_source_of_a_restore_does_not_replace_the_archive() {
+    let (former, archive) = (Archive::new(), Archive::new());
+    let mut cluster = former.start(1, &[]);
+    former.extend(&mut cluster, 1);
+    let seed = former.path("seed.db").display().to_string();
+    command(&cluster, &["backup", &seed]);
+    restart_with(&mut cluster, 0, "-archive", Some(&archive.url));
+    archive.extend(&mut cluster, 2);
+    for source in [&former.url, &seed] {
+        wipe_all(&mut cluster);
+        set_flag(&mut cluster, 0, "-auto-restore", Some(source));
+        cluster.start_node(0);
+        cluster.wait_problem(0, "auto_restore", &[&archive.url, "URL in -auto-restore"]);
+    }
+    restart_with(&mut cluster, 0, "-auto-restore", Some(&archive.url));
+    assert_eq!(fixture::rows(&mut cluster), [1, 2]);
+    fixture::wait_healthy(&mut cluster);
+}
+
 /// The first status other than 503 of a query with this token.
 pub(super) fn status_with(cluster: &mut ProcessCluster, token: &str) -> u16 {
     let address = format!("token:{token}@{}", at(cluster.address(0), "acme"));
