@@ -485,7 +485,9 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
             "Give each cluster its own -archive URL, and a staging copy a new one at each refresh. \
              If this cluster has the right data, run \
              `wallaby archive select '{url}' --timeline {id}`. Otherwise select the right \
-             timeline, and restart this cluster with empty data directories and -auto-restore."
+             timeline, and restart this cluster with empty data directories and -auto-restore. A \
+             copy that has used this archive can issue this cluster's tokens until you run \
+             `wallaby token rotate`."
         ),
     ))
 }

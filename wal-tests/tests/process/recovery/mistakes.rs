@@ -344,6 +344,7 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 
     clone.stop(0);
     start(&mut cluster);
     let select = remedy(&mut cluster, "If this cluster has the right data");
+    cluster.wait_problem(0, "archive_timeline", &["wallaby token rotate"]);
     ([cluster, clone], select.replace('\'', ""))
 }
 
