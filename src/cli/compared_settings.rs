@@ -12,7 +12,11 @@ pub(crate) fn of(config: &ServeConfig, http: &HttpOptions) -> BTreeMap<String, S
     let database = &config.host.database;
     let limits = &database.transactions;
     let verifies_clients = http.tls.as_ref().is_some_and(|tls| tls.verifies_clients());
-    let settings: [(&str, &dyn Debug); 17] = [
+    let settings: [(&str, &dyn Debug); 18] = [
+        (
+            "-archive-keep",
+            &config.stores.archive_options.retention.period,
+        ),
         ("-cdc-config", &config.webhook.is_some()),
         ("-database-domain", &http.database_domain),
         ("-extensions-path", &database.extensions.names()),

@@ -545,8 +545,10 @@ fn nodes_must_agree_on_users_and_settings() {
     );
     write(2, "bob", &hash("secret"));
     wait_status(&mut cluster, "Redundant: yes");
-    restart_with(&mut cluster, 2, "-libsql-timeout", Some("1s"));
-    cluster.wait_problem(0, "flags", &["node3", "-libsql-timeout"]);
+    for flag in ["-libsql-timeout", "-archive-keep"] {
+        restart_with(&mut cluster, 2, flag, Some("1s"));
+        cluster.wait_problem(0, "flags", &["node3", flag]);
+    }
 
     cluster.stop(2);
     set_flag(&mut cluster, 2, "-auth", None);
