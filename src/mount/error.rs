@@ -72,8 +72,9 @@ pub enum MountError {
     /// The record at a path names another database.
     #[error(
         "{path} belongs to a database named {recorded:?}, and this is another one, so nothing was \
-         changed. Check -database and -host. If that database was lost or deleted, restore it from \
-         the archive. To use this one instead, run `{rebind}`"
+         changed. Mount it with -database {recorded}, and check -host. If that database was lost \
+         or deleted, restore it from the archive. Only if the application is to leave that data \
+         behind, and use this database instead, run `{rebind}`"
     )]
     OtherDatabase {
         /// The file or the directory.

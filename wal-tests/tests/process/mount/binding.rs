@@ -63,7 +63,8 @@ fn path_rejects_another_database_until_it_is_rebound() {
         create(address, name);
         execute(address, name, SCHEMA);
         increment(with(mount, &own), &[name]);
-        assert_refused(with(mount, &format!("{path} -- true")), OTHER);
+        let advice = format!("Mount it with -database {name},");
+        assert_refused(with(mount, &format!("{path} -- true")), &advice);
         delete(address, name);
         create(address, name);
         assert_refused(with(mount, &format!("-create {own} -- true")), OTHER);
