@@ -82,21 +82,22 @@ pub(crate) fn existing(
     }
     let rows = result["values"].as_array().into_iter().flatten();
     let mut names: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
-    let node = cluster.node();
-    let description = if let Some(tables) = tables {
+    if let Some(tables) = tables {
         names.retain(|name| {
             tables
                 .iter()
                 .any(|table| table.trim().eq_ignore_ascii_case(name))
         });
-        format!("the existing table {} at {node}", names.join(", table "))
-    } else {
-        format!(
-            "the database at {node}, which has {} tables and indexes",
+    }
+    let node = cluster.node();
+    // The name of a table lets the operator notice a forgotten -database.
+    Ok(names.first().map(|first| match tables {
+        Some(_) => format!("the existing table {} at {node}", names.join(", table ")),
+        None => format!(
+            "the database at {node}, which has {} tables and indexes, such as {first:?}",
             names.len()
-        )
-    };
-    Ok((!names.is_empty()).then_some(description))
+        ),
+    }))
 }
 
 /// Uploads a file to `/db/load`, prints the cluster's notices, and returns the outcome as JSON.

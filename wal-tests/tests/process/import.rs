@@ -417,6 +417,8 @@ fn import_command_requires_replace_to_overwrite() {
         "{}",
         output_text(&second)
     );
+    let unconfirmed = output_text(&run(&["restore", "-host", &url, file]));
+    assert!(unconfirmed.contains("such as \"t\""), "{unconfirmed}");
     let replaced = run(&["import", "-to", &url, "-replace", file]);
     assert!(replaced.status.success(), "{}", output_text(&replaced));
     let output = run(&["import", "-to", "http://localhost:1", file]);
