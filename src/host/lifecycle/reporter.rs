@@ -168,6 +168,10 @@ impl Reporter {
                 evidence.holder = Some(format!("{} ({reason})", self.catalog.label(key.uuid)));
             }
         }
+        // Without the records, this node cannot wake a replica that is still open at the moment.
+        if !self.catalog.is_loaded() {
+            replicas.values_mut().for_each(|replica| replica.due = None);
+        }
         let mut default = self.default_history.lock();
         default.sample(&self.default);
         replicas.insert(GroupId::DEFAULT, default.evidence());

@@ -28,7 +28,8 @@ pub(crate) struct ReplicaEvidence {
     pub(crate) archived_index: u64,
     /// The age of the first commit after `archived_index`, if this replica has led since.
     pub(crate) unarchived_for: Option<Duration>,
-    /// `None` until the replica has had a leader, because it does not know what is committed.
+    /// `None` until the replica has had a leader, because it does not know what is committed. Also
+    /// `None` until its node has read the catalog.
     pub(crate) due: Option<Indexes>,
     /// Whether `due` is younger than [`RECENT`], because the replica has no older record.
     pub(crate) is_provisional: bool,
