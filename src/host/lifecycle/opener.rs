@@ -216,8 +216,13 @@ impl Opener {
             },
             ..self.resources.clone()
         };
+        let mut config = self.config_of(key.id);
+        if key.uuid == DatabaseId::CATALOG {
+            // `-http-max-response` limits clients, and must not keep the host from its records.
+            config.result_bytes_max = sql::Limits::default().result_bytes_max;
+        }
         self.registry
-            .open(key.id, &self.node, &self.config_of(key.id), &resources)
+            .open(key.id, &self.node, &config, &resources)
             .await
     }
 

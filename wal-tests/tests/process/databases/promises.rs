@@ -174,6 +174,22 @@ fn sleeping_replica_without_its_log_is_replaced_unasked() {
 }
 
 #[test]
+fn limit_on_responses_does_not_apply_to_the_catalog() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-http-max-response=1KiB"]);
+    let names = ["a", "b", "c", "d", "e", "f"];
+    for name in names {
+        add(&cluster, name);
+    }
+    // A node that starts reads all records at once.
+    cluster.kill(0);
+    restart(&mut cluster, &[0]);
+    assert_status(&cluster, &[WAIT], 0, &[]);
+    for name in names {
+        wait_rows(&mut cluster, 0, name, &[name]);
+    }
+}
+
+#[test]
 fn migration_through_a_follower_raises_no_alarm() {
     let mut cluster = ProcessCluster::start(2, &Formation::Expect, &[]);
     add(&cluster, "acme");
