@@ -56,7 +56,8 @@ pub(super) fn add_evidence(
 }
 
 /// The databases that sleep and are clean on all nodes that replied, which the archive must have.
-/// Returns none while the archive is in doubt anyway, or may be that of another cluster.
+/// One of those nodes must have a replica, because the others say nothing about a database. Returns
+/// none while the archive is in doubt anyway, or may be that of another cluster.
 pub(super) fn clean_databases(
     checks: &ClusterHealth,
     records: &[Arc<DatabaseRecord>],
@@ -70,7 +71,10 @@ pub(super) fn clean_databases(
         return Vec::new();
     }
     let is_clean = |record: &&Arc<DatabaseRecord>| {
-        let group = record.group.filter(|_| record.source.is_none());
+        let has_witness = record.nodes.iter().any(|node| evidence.contains_key(node));
+        let group = record
+            .group
+            .filter(|_| has_witness && record.source.is_none());
         group.is_some_and(|id| {
             evidence
                 .values()

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::health::findings::clean_databases;
 use crate::peers::evidence::{Indexes, ReplicaEvidence};
 use crate::peers::messages::Evidence;
 use crate::peers::nodes::Node;
@@ -97,6 +98,19 @@ fn missing_evidence_is_not_healthy() {
         (&[Provisional(1), Provisional(2), At(3, 9)], THIRD_IS_UNKNOWN),
     ]);
     assert_table(3, CATALOG, &[(&[], HEALTHY), (&[NoEntry(3)], THIRD_IS_UNKNOWN)]);
+}
+
+#[test]
+fn database_whose_nodes_are_silent_is_not_expected_in_the_archive() {
+    let mut cluster = Cluster::new(5, NAMED);
+    cluster.record.nodes.truncate(3);
+    cluster.apply(Asleep);
+    let records = [Arc::new(cluster.record.clone())];
+    for (silent, expected) in [(1, 1), (2, 1), (3, 0)] {
+        cluster.apply(Silent(silent));
+        let clean = clean_databases(&cluster.checks, &records, &cluster.evidence);
+        assert_eq!(clean.len(), expected, "without node {silent}");
+    }
 }
 
 #[test]
