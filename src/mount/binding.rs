@@ -14,7 +14,7 @@ use crate::error::MountError;
 use crate::local_file::{Content, LocalFile};
 use crate::mount_point::Layout;
 use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
-use crate::search::Nodes;
+use crate::search::{Found, Nodes};
 use crate::sessions::spawn;
 use mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
@@ -60,16 +60,41 @@ impl Binding {
         nodes.for_database(&self.name, config.command.is_some().then_some(file))
     }
 
-    pub(crate) fn check_identity(
+    /// Fails unless `found` is this path's database, or has taken its place.
+    pub(crate) async fn check_identity(
         &self,
-        ids: &[u128],
+        found: &Found,
         config: &MountConfig,
     ) -> Result<(), MountError> {
-        match &self.record {
-            Some(record) if !ids.iter().any(|id| record.ids.contains(id)) => {
-                Err(mismatch(record, self.file.path(), config))
-            }
-            _ => Ok(()),
+        let Some(record) = &self.record else {
+            return Ok(());
+        };
+        if record.ids.is_disjoint(&ids_of(&found.description)) {
+            return Err(mismatch(record, self.file.path(), config));
+        }
+        // A restore for staging has the same identity as one after a disaster. The difference is
+        // that the original still runs.
+        if record.group != found.cluster.0
+            && !record.nodes.iter().any(|node| found.nodes.contains(node))
+            && let Some(node) = found.nodes.find_twin(&record.nodes, &record.ids).await?
+        {
+            return Err(MountError::OriginalRuns {
+                path: self.file.path().to_owned(),
+                node,
+                rebind: rebind_command(config),
+            });
+        }
+        Ok(())
+    }
+
+    /// The record that binds this path to `found`.
+    pub(crate) fn record_of(&self, found: &Found, config: &MountConfig) -> Record {
+        Record {
+            database: self.name.clone(),
+            ids: ids_of(&found.description),
+            group: found.cluster.0,
+            nodes: config.cluster.nodes.clone(),
+            had_tables: false,
         }
     }
 
@@ -104,30 +129,33 @@ impl Binding {
         &self,
         database: &MountedDatabase,
         found: &Description,
+        mut record: Record,
         has_loaded: bool,
     ) -> Result<(), MountError> {
-        let mut ids = BTreeSet::from_iter(found.ids.iter().copied());
         // A leader of 0.4 reports only one of the IDs.
-        if let Some(record) = &self.record
-            && record.ids.is_superset(&ids)
+        if let Some(old) = &self.record
+            && old.ids.is_superset(&record.ids)
         {
-            if record.had_tables && self.locations(found)[0].exists() {
-                return self.mirror(found, &Record::encode(&self.name, &record.ids, true));
-            }
-            ids.clone_from(&record.ids);
+            record.ids.clone_from(&old.ids);
         }
         let files = Arc::clone(&database.files);
-        if has_loaded || files.vitals.has_tables() {
-            return self.write(found, &ids, true).map(drop);
+        let had_tables = self.record.as_ref().is_some_and(|old| old.had_tables);
+        record.had_tables = had_tables || has_loaded || files.vitals.has_tables();
+        let is_saved = self.record.as_ref() == Some(&record) && self.locations(found)[0].exists();
+        if record.had_tables && is_saved {
+            return self.mirror(found, &record.encode());
         }
         // The file stays open, because a mounted directory covers it.
-        let mut record = self.write(found, &ids, false)?;
+        let mut file = self.write(found, &record)?;
+        if record.had_tables {
+            return Ok(());
+        }
         spawn("binding", move || {
             while !files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);
             }
             // The next start makes up for a failure.
-            drop(writeln!(record, "{TABLES}").and_then(|()| record.sync_all()));
+            drop(writeln!(file, "{TABLES}").and_then(|()| file.sync_all()));
         })
     }
 
@@ -142,13 +170,8 @@ impl Binding {
         suffixes.map(|suffix| self.file.sibling(suffix))
     }
 
-    fn write(
-        &self,
-        found: &Description,
-        ids: &BTreeSet<u128>,
-        has_tables: bool,
-    ) -> Result<File, MountError> {
-        let text = Record::encode(&self.name, ids, has_tables);
+    fn write(&self, found: &Description, record: &Record) -> Result<File, MountError> {
+        let text = record.encode();
         let [path, obsolete] = self.locations(found);
         let staged = self.file.sibling(STAGED);
         let write = || {
@@ -182,8 +205,8 @@ pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
     let nodes = Nodes::new(&config.cluster)?;
     for binding in Binding::read_all(&layout, config)? {
         let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);
-        let found = search.await?.description;
-        binding.write(&found, &found.ids.iter().copied().collect(), false)?;
+        let found = search.await?;
+        binding.write(&found.description, &binding.record_of(&found, config))?;
         let path = binding.file.path().display();
         tracing::info!("{path} now belongs to the database {:?}", binding.name);
     }
@@ -209,6 +232,10 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
     let mut records = records_in(path).map_err(unreadable)?;
     records.retain(|_, record| !config.databases.contains_key(&record.database));
     Ok(records)
+}
+
+fn ids_of(description: &Description) -> BTreeSet<u128> {
+    description.ids.iter().copied().collect()
 }
 
 fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {

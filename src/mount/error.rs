@@ -84,6 +84,20 @@ pub enum MountError {
         /// The command that rebinds the path.
         rebind: String,
     },
+    /// The database has the identity in the record at a path, but the recorded cluster still runs.
+    #[error(
+        "the database of {path} was last mounted from {node}, which still runs, and this one is \
+         in another cluster, so nothing was changed. One is a copy of the other; check -host. \
+         Only if the application is to leave that cluster behind, run `{rebind}`"
+    )]
+    OriginalRuns {
+        /// The file.
+        path: PathBuf,
+        /// The URL of a node in the record.
+        node: String,
+        /// The command that rebinds the path.
+        rebind: String,
+    },
     /// The database of this path has lost its tables. Has the command that rebinds the path.
     #[error(
         "the database of {0} had tables, and is now empty; restore its data. To begin again \

@@ -23,6 +23,7 @@ use crate::files::Event;
 use crate::link::{Identity, Link};
 use crate::local_file::{Content, LocalFile};
 use crate::mount_point::{Layout, MountPoint};
+use crate::record::Record;
 use crate::search::Nodes;
 use crate::sessions::{Sessions, spawn};
 use crate::vitals::{HUNG, WriteRight};
@@ -40,7 +41,7 @@ pub(crate) struct Mount {
 }
 
 type Ended = oneshot::Receiver<Result<(), MountError>>;
-type Ready = oneshot::Sender<(MountedDatabase, Nodes, Description)>;
+type Ready = oneshot::Sender<(MountedDatabase, Nodes, (Description, Record))>;
 
 /// The identity and the configuration that the engines of all databases share.
 struct MountSetup {
@@ -140,7 +141,7 @@ impl MountSetup {
     fn adopt(
         &self,
         databases: &[MountedDatabase],
-        found: &[Description],
+        found: &[(Description, Record)],
     ) -> Result<(), MountError> {
         let files = match &self.point.layout {
             Layout::InPlace(files) => &files[..],
@@ -151,7 +152,7 @@ impl MountSetup {
         for (index, (binding, database)) in each() {
             let content = files.get(index).map(LocalFile::examine).transpose()?;
             let adopted = files.get(index).filter(|_| content == Some(Content::Data));
-            binding.check_tables(database, &found[index], adopted.is_some(), &self.config)?;
+            binding.check_tables(database, &found[index].0, adopted.is_some(), &self.config)?;
             let Some(file) = adopted else { continue };
             if self.is_loaded(file, database) {
                 continue;
@@ -173,9 +174,10 @@ impl MountSetup {
             let replace =
                 |file: &LocalFile| file.replace(&*self.config.loader, || self.load(file, database));
             let has_loaded = files.get(index).map_or(Ok(false), replace)?;
+            let (description, record) = &found[index];
             // A WAL may have turned out to have no tables.
-            binding.check_tables(database, &found[index], has_loaded, &self.config)?;
-            binding.save(database, &found[index], has_loaded)?;
+            binding.check_tables(database, description, has_loaded, &self.config)?;
+            binding.save(database, description, record.clone(), has_loaded)?;
             while has_loaded && !database.files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);
             }
@@ -272,8 +274,9 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
     let name = &binding.name;
     let nodes = binding.nodes(&setup.nodes, &setup.config);
     let found = nodes.clone().find_leader(Purpose::Pages).await?;
+    binding.check_identity(&found, &setup.config).await?;
     let description = found.description.clone();
-    binding.check_identity(&description.ids, &setup.config)?;
+    let record = binding.record_of(&found, &setup.config);
     if setup.config.command.is_some() {
         // A cluster that would never grant the lease must say so before the path is changed.
         nodes.find_leader(Purpose::Control).await?;
@@ -299,6 +302,6 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         files: Arc::clone(&engine.copy.files),
         events,
     };
-    drop(ready.send((database, nodes, description)));
+    drop(ready.send((database, nodes, (description, record))));
     engine.run_until(|_| false).await
 }

@@ -1,10 +1,12 @@
 //! The file that says which database a path belongs to.
 //!
 //! The *record* `FILE.wallaby` has the lines `database NAME`, `id HEX` for each ID by which the
-//! database was last known, and `tables` once it has had any. One ID in common identifies the
-//! database. The placeholder has only a copy, because applications move it away. A mount of 0.4
-//! rejects that copy, and unknown files in its directory. Until the upgrade is finalized, there is
-//! therefore no copy, and a directory has the record in the covered `-shm` file. All functions
+//! database was last known, `group HEX` for its Raft group then, `node URL` for each `-host`, and
+//! `tables` once it has had any. One ID in common identifies the database or a copy of it.
+//!
+//! The placeholder only repeats the record, because applications move it away. A mount of 0.4
+//! rejects that addition, and unknown files in its directory. Until the upgrade is finalized, it is
+//! therefore left out, and a directory has the record in the covered `-shm` file. All functions
 //! block.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +15,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
+#[derive(Clone, Eq, PartialEq)]
 pub(crate) struct Record {
     pub(crate) database: String,
     pub(crate) ids: BTreeSet<u128>,
+    pub(crate) group: u128,
+    pub(crate) nodes: Vec<String>,
     pub(crate) had_tables: bool,
 }
 
@@ -28,19 +33,23 @@ impl Record {
         };
         let values =
             |key: &'static str| text.lines().filter_map(move |line| line.strip_prefix(key));
-        let ids = values("id ").filter_map(|id| u128::from_str_radix(id, 16).ok());
+        let ids = |key| values(key).filter_map(|id| u128::from_str_radix(id, 16).ok());
         let is_record = text.contains(HEADER) || has_suffix(path, RECORD);
         Ok(is_record.then(|| Self {
             database: values("database ").collect(),
-            ids: ids.collect(),
+            ids: ids("id ").collect(),
+            group: ids("group ").next().unwrap_or_default(),
+            nodes: values("node ").map(str::to_owned).collect(),
             had_tables: text.lines().any(|line| line == TABLES),
         }))
     }
 
-    pub(crate) fn encode(database: &str, ids: &BTreeSet<u128>, had_tables: bool) -> String {
-        let mut lines = vec![HEADER.to_owned(), format!("database {database}")];
-        lines.extend(ids.iter().map(|id| format!("id {id:032x}")));
-        lines.extend(had_tables.then(|| TABLES.to_owned()));
+    pub(crate) fn encode(&self) -> String {
+        let mut lines = vec![HEADER.to_owned(), format!("database {}", self.database)];
+        lines.extend(self.ids.iter().map(|id| format!("id {id:032x}")));
+        lines.push(format!("group {:032x}", self.group));
+        lines.extend(self.nodes.iter().map(|node| format!("node {node}")));
+        lines.extend(self.had_tables.then(|| TABLES.to_owned()));
         lines.join("\n") + "\n"
     }
 }

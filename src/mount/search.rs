@@ -1,12 +1,14 @@
 //! Finds the leader. All nodes are asked at once, so that a frozen node delays nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -44,10 +46,14 @@ pub(crate) struct Found {
 
 impl Nodes {
     pub(crate) fn new(config: &ClusterConfig) -> Result<Self, MountError> {
+        Self::with_verification(config, true)
+    }
+
+    fn with_verification(config: &ClusterConfig, verifies: bool) -> Result<Self, MountError> {
         let tls = ClientTls {
             ca_file: config.ca_file.clone(),
             identity: None,
-            verifies: true,
+            verifies,
             setting_names: ["-ca-cert", "the certificate", "the key"],
         };
         Ok(Self {
@@ -75,6 +81,44 @@ impl Nodes {
             database: name.to_owned(),
             ..self.clone()
         }
+    }
+
+    pub(crate) fn contains(&self, node: &String) -> bool {
+        self.configured.contains(node) || self.learned.contains(node)
+    }
+
+    /// Returns one of `others` that serves a database with one of `ids` in another group than
+    /// these nodes do, or that runs and does not let an anonymous client rule that out.
+    pub(crate) async fn find_twin(
+        &self,
+        others: &[String],
+        ids: &BTreeSet<u128>,
+    ) -> Result<Option<String>, MountError> {
+        // The addresses come from a file that the application can write, so they get no
+        // credentials. They may belong to a cluster with another CA.
+        let config = ClusterConfig {
+            nodes: others.to_vec(),
+            authorization: watch::channel(None).1,
+            ca_file: None,
+        };
+        let anonymous = Self::with_verification(&config, false)?.for_database(&self.database, None);
+        let is_twin = async |node: &String| match timeout(
+            ATTEMPT_TIMEOUT,
+            anonymous.connect(node, Purpose::Pages),
+        )
+        .await
+        {
+            Ok(Ok(found)) => {
+                self.cluster != Some(found.cluster.0)
+                    && found.description.ids.iter().any(|id| ids.contains(id))
+            }
+            Ok(Err(ConnectionError::Rejected(status, _))) => status == StatusCode::UNAUTHORIZED,
+            Ok(Err(ConnectionError::Redirected(_))) => true,
+            _ => false,
+        };
+        let verdicts = join_all(others.iter().map(is_twin)).await;
+        let twin = others.iter().zip(verdicts).find(|(_, is_twin)| *is_twin);
+        Ok(twin.map(|(node, _)| node.clone()))
     }
 
     /// Connects to the nodes until a leader accepts the mount. The first search fails if the

@@ -3,7 +3,7 @@
 use std::fs;
 
 use serde_json::json;
-use wal_tests::cluster::Formation;
+use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{create, delete, execute, query};
 use wal_tests::mount::{Mount, wait};
 use wal_tests::{process, scratch};
@@ -164,8 +164,7 @@ fn standby_with_another_file_name_is_rejected() {
     assert_eq!(fixture.counter(), 1);
 }
 
-/// Waits until the archive has the counters, and starts the node without its data.
-fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
+fn wait_archived(archive: &str, counter: &str) {
     for name in ["default", "a"] {
         wait("the archive to have the last commit", || {
             let dir = scratch::on_disk();
@@ -175,6 +174,11 @@ fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
             output.status.success() && shell_at(&file).run(COUNTER) == counter
         });
     }
+}
+
+/// Waits until the archive has the counters, and starts the node without its data.
+fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
+    wait_archived(archive, counter);
     fixture.cluster.stop(0);
     fs::remove_dir_all(fixture.cluster.data_dir(0)).unwrap();
     fixture.cluster.start_all(&Formation::Join);
@@ -233,4 +237,50 @@ fn identity_outlasts_restores_and_recoveries() {
     cluster.address(0).clone_into(&mut idle.command_line[3]);
     increment(with(idle, "MNT"), &["default"]);
     assert_eq!(fixture.counter(), 3);
+}
+
+#[test]
+fn copy_is_mounted_in_place_of_its_original_only_once_that_is_gone() {
+    let dir = scratch::on_disk();
+    let archive = &format!("file://{}/archive", dir.path().display());
+    let Some(mut production) = Fixture::start(1, &["-archive", archive]) else {
+        return;
+    };
+    let original = production.cluster.address(0).to_owned();
+    create(&original, "a");
+    execute(&original, "a", SCHEMA);
+    wait_archived(archive, "0");
+    let users = dir.path().join("users.json");
+    let admin = json!([{"username": "admin", "password": "secret", "perms": ["all"]},
+        {"username": "*", "perms": ["ready", "status", "query"]}]);
+    fs::write(&users, admin.to_string()).unwrap();
+    let flags = ["-auto-restore", archive, "-auth", users.to_str().unwrap()];
+    let mut staging = ProcessCluster::start(1, &Formation::Join, &flags);
+    let copy = staging.address(0).to_owned();
+
+    let mut mounts = ["default", "a"].map(|name| (name, Mount::prepare(&[], &[], &[])));
+    for (name, mount) in &mut mounts {
+        let [at_original, at_copy] = [&original, &format!("admin:secret@{copy}")];
+        let run_at = |mount: &mut Mount, host: &String| {
+            mount.command_line[3].clone_from(host);
+            with(mount, &format!("-database {name} MNT/{name}.db"));
+        };
+        run_at(mount, at_original);
+        increment(mount, &[name]);
+        run_at(mount, at_copy);
+        assert_refused(mount, &format!("last mounted from http://{original}"));
+        with(mount, &format!("-rebind -database {name} MNT/{name}.db"));
+        assert_runs(mount);
+        run_at(mount, at_copy);
+        increment(mount, &[name]);
+        // This time, the recorded cluster tells an anonymous client nothing.
+        run_at(mount, at_original);
+        assert_refused(mount, &format!("last mounted from http://{copy}"));
+    }
+    staging.stop(0);
+    for (name, mount) in &mut mounts {
+        increment(mount, &[name]);
+    }
+    assert_eq!(query(&original, "a", COUNTER), json!([[2]]));
+    assert_eq!(production.counter(), 2);
 }
