@@ -12,6 +12,7 @@ use wal::{ClusterId, Settings};
 use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
+use crate::database::DATABASES;
 use crate::error::{ClientError, UsageError};
 use crate::output::{print_json, print_line};
 use crate::switch::switch;
@@ -45,8 +46,9 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     check(file)?;
     let cluster = Cluster::new(&flags.cluster)?;
     let tables = flags.tables.as_deref();
-    if !flags.replace
-        && (tables.is_some() || is_sqlite(file)?)
+    if flags.replace {
+        check_target(&flags.cluster, &cluster, tables)?;
+    } else if (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
         return Err(UsageError::WouldOverwrite(existing).into());
@@ -67,6 +69,25 @@ pub fn load_into_empty(
     check(file)?;
     let cluster = Cluster::for_database(flags, Some(database))?;
     upload(&cluster, "/db/load?replace=false", file, false).map(drop)
+}
+
+/// Keeps a forgotten `-database` from overwriting the default database without a question. A file
+/// does not say which of several databases it belongs to.
+pub(crate) fn check_target(
+    flags: &ClusterFlags,
+    cluster: &Cluster,
+    tables: Option<&[String]>,
+) -> Result<(), ClientError> {
+    let has_named = |list: Value| list["databases"][0].is_object();
+    // Credentials and host names can select a database too.
+    if flags.database_name()?.is_none()
+        && cluster.json(DATABASES).is_ok_and(has_named)
+        && matches!(cluster.database_and_members(), Ok((None, _)))
+        && !matches!(existing(cluster, tables), Ok(None))
+    {
+        return Err(UsageError::AmbiguousTarget.into());
+    }
+    Ok(())
 }
 
 /// Describes what a load of these tables, or of a whole database, would overwrite.

@@ -67,13 +67,11 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
         }
-        return load_backup(
-            &Cluster::new(&flags.cluster)?,
-            Path::new(&flags.from),
-            flags.tables.as_deref(),
-            flags.yes,
-            None,
-        );
+        let (cluster, tables) = (Cluster::new(&flags.cluster)?, flags.tables.as_deref());
+        if flags.yes {
+            import::check_target(&flags.cluster, &cluster, tables)?;
+        }
+        return load_backup(&cluster, Path::new(&flags.from), tables, flags.yes, None);
     }
     let database = flags.cluster.database_name()?;
     let database = database.as_deref();

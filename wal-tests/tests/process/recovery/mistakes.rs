@@ -783,6 +783,29 @@ fn commands_without_a_database_spare_the_default_one() {
 }
 
 #[test]
+fn file_overwrites_one_of_several_databases_only_if_that_is_named() {
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let dir = wal_tests::scratch::on_disk();
+    let file = dir.path().join("acme.db");
+    let file = file.to_str().unwrap();
+    create(cluster.address(0), "acme");
+    insert(&mut cluster, "acme", 1);
+    insert(&mut cluster, "default", 2);
+    command(&cluster, &["backup", "-database=acme", file]);
+    for arguments in [
+        &["import", "-replace", file][..],
+        &["import", "-replace", "-tables=t", file],
+        &["restore", "-yes", file],
+    ] {
+        let output = run(&[arguments, &["-host", cluster.address(0)]].concat());
+        assert_contains(&printed(&output).unwrap_err(), "-database default");
+    }
+    expect_rows(&mut cluster, "default", &[2]);
+    command(&cluster, &["import", "-replace", "-database=default", file]);
+    expect_rows(&mut cluster, "default", &[1]);
+}
+
+#[test]
 fn archive_inside_the_data_directory_is_reported() {
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let url = format!("file://{}/archive", cluster.data_dir(0).display());
