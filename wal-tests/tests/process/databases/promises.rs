@@ -8,13 +8,13 @@ use std::time::Duration;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{
-    client, execute, is_open, query, replica_dir, token, wait_asleep, wait_leader,
+    client, execute, holders, is_open, query, replica_dir, token, wait_asleep, wait_leader,
 };
 use wal_tests::process;
 use wal_tests::raw_socket::post_bytes;
 
 use super::tenants::{
-    add, assert_rows, insert, restart, start, wait_rows, wait_stored, wait_voters,
+    add, assert_rows, catalog_dir, insert, restart, start, wait_rows, wait_stored, wait_voters,
 };
 
 /// Runs `wallaby status` against the first node, and checks its exit status and its output.
@@ -187,6 +187,35 @@ fn limit_on_responses_does_not_apply_to_the_catalog() {
     for name in names {
         wait_rows(&mut cluster, 0, name, &[name]);
     }
+}
+
+#[test]
+fn replica_on_a_node_without_the_catalog_releases_no_other() {
+    let mut cluster = ProcessCluster::start(5, &Formation::Expect, &[]);
+    wait_voters(&mut cluster, 5);
+    let record = add(&cluster, "acme");
+    let mut others = holders(&record);
+    others.sort_unstable();
+    let (node, other) = (others[2], format!("node{}", others[1] + 1));
+    assert_status(&cluster, &["-stop", &other, WAIT], 0, &[]);
+
+    cluster.stop(node);
+    // A node cannot open a file that another program is reading.
+    let file = catalog_dir(&cluster, node, &[&record]).join("db.sqlite");
+    let reader = rusqlite::Connection::open(file).unwrap();
+    reader
+        .execute_batch("BEGIN; SELECT * FROM sqlite_schema")
+        .unwrap();
+    cluster.start_node(node);
+    cluster.wait("the peers to wake the replica", |cluster| {
+        insert(cluster, others[0], "acme", "more");
+        is_open(cluster, node, &record)
+            .then_some(())
+            .ok_or(String::new())
+    });
+    assert_status(&cluster, &["-stop", &other, "-wait-seconds=5"], 1, &[]);
+    drop(reader);
+    assert_status(&cluster, &["-stop", &other, WAIT], 0, &[]);
 }
 
 #[test]

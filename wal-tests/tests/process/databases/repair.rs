@@ -13,7 +13,7 @@ use wal_tests::faulty_cluster::control;
 use wal_tests::hrana::{Error, Stream};
 use wal_tests::process;
 
-use super::tenants::{add, assert_rows, insert, restart, start};
+use super::tenants::{add, assert_rows, catalog_dir, insert, restart, start};
 use super::tenants::{wait_at_rest, wait_replicated, wait_rows, wait_stored};
 
 /// Three nodes with sleeping databases.
@@ -256,11 +256,7 @@ fn catalog_without_a_quorum_is_recovered_on_command() {
 
     (0..3).for_each(|node| cluster.kill(node));
     for node in 0..2 {
-        let named = records.each_ref().map(|it| replica_dir(&cluster, node, it));
-        let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
-        let mut dirs = entries.map(|it| it.unwrap().path());
-        let catalog = dirs.find(|it| it.join("identity").exists() && !named.contains(it));
-        fs::remove_dir_all(catalog.unwrap()).unwrap();
+        fs::remove_dir_all(catalog_dir(&cluster, node, &records.each_ref())).unwrap();
     }
     restart(&mut cluster, &[0, 1, 2]);
     assert_eq!(api(&address, "GET", "", &Value::Null).status, 503);

@@ -1,9 +1,11 @@
 //! Databases with one recognizable row, and checks of their copies.
 
+use std::path::PathBuf;
+
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, client, create, execute, holders, query, record};
-use wal_tests::databases::{wait_asleep, wait_settled};
+use wal_tests::databases::{replica_dir, wait_asleep, wait_settled};
 
 pub(super) const SLEEPY: &str = "-database-sleep-after=300ms";
 
@@ -29,6 +31,15 @@ pub(super) fn wait_at_rest(cluster: &mut ProcessCluster, records: &[Value]) {
     for record in records {
         wait_asleep(cluster, record);
     }
+}
+
+/// The directory of the catalog, on a node that has no other databases than `records`.
+pub(super) fn catalog_dir(cluster: &ProcessCluster, node: usize, records: &[&Value]) -> PathBuf {
+    let named = Vec::from_iter(records.iter().map(|it| replica_dir(cluster, node, it)));
+    let entries = cluster.data_dir(node).join("databases").read_dir().unwrap();
+    let mut dirs = entries.map(|it| it.unwrap().path());
+    dirs.find(|it| it.join("identity").exists() && !named.contains(it))
+        .unwrap()
 }
 
 /// Only voters are given replicas.
@@ -82,7 +93,7 @@ pub(super) fn wait_rows(cluster: &mut ProcessCluster, node: usize, name: &str, r
 /// Waits, without sending the database a request, until a node's copy contains `text`.
 #[track_caller]
 pub(super) fn wait_stored(cluster: &mut ProcessCluster, node: usize, record: &Value, text: &str) {
-    let file = wal_tests::databases::replica_dir(cluster, node, record).join("db.sqlite");
+    let file = replica_dir(cluster, node, record).join("db.sqlite");
     cluster.wait(&format!("{text:?} in {}", file.display()), |_| {
         let bytes = std::fs::read(&file).map_err(|error| error.to_string())?;
         let is_stored = String::from_utf8_lossy(&bytes).contains(text);
