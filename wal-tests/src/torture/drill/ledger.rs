@@ -112,10 +112,14 @@ impl Ledger {
     }
 
     pub(super) fn write(&self, address: &str, name: &str) -> Result<(), String> {
+        self.write_with(&self.client, address, name)
+    }
+
+    fn write_with(&self, client: &Client, address: &str, name: &str) -> Result<(), String> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let sent = Instant::now();
         let statements = json!([TABLE, ["INSERT INTO t VALUES(?)", id]]);
-        match self.client.execute(&at(address, name), &statements) {
+        match client.execute(&at(address, name), &statements) {
             Outcome::Completed(results) if results.error().is_none() => {
                 let row = (id, sent..Instant::now());
                 self.records()
@@ -201,13 +205,17 @@ impl Ledger {
     /// Checks that every database and the catalog accept a write within `limit`, and have all
     /// changes. A limit of zero allows one attempt. Returns the violations.
     pub(super) fn check(&self, addresses: &[String], limit: Duration) -> Vec<String> {
+        let patient = limit.is_zero().then(|| Client::new(ONLY_ATTEMPT_TIMEOUT));
+        let client = patient.as_ref().unwrap_or(&self.client);
         thread::scope(|scope| {
             let catalog =
                 scope.spawn(|| self.retry(addresses, limit, |address| self.check_catalog(address)));
             let mut violations = self.check_rows(CHECKS_AT_ONCE, |name| {
-                self.retry(addresses, limit, |address| self.write(address, name))?;
+                self.retry(addresses, limit, |address| {
+                    self.write_with(client, address, name)
+                })?;
                 let rows = self.retry(addresses, limit, |address| {
-                    self.client.query(&at(address, name), "linearizable", ROWS)
+                    client.query(&at(address, name), "linearizable", ROWS)
                 })?;
                 Ok(rows.iter().filter_map(|row| row[0].as_i64()).collect())
             });
@@ -371,6 +379,9 @@ const ADD_BALLAST: &str =
     "CREATE TABLE IF NOT EXISTS ballast(v); INSERT INTO ballast VALUES(randomblob(1048576))";
 const ROWS: &str = "SELECT id FROM t";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default of the server. A check wakes three times as many databases as may be open, so with
+/// slow disks the last one in the queue needs more than `REQUEST_TIMEOUT`.
+const ONLY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A drill under faults has fewer databases, so it tests all of them at the same moment.
 const CHECKS_AT_ONCE: usize = 16;
 /// A node limits its concurrent backups.
