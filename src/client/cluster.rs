@@ -108,6 +108,11 @@ impl Cluster {
         }
     }
 
+    /// Adds a header to all further requests.
+    pub(crate) fn add_header(&mut self, name: &'static str, value: &str) {
+        self.connection.add_header(name, value);
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         self.connection.cancel_flag()

@@ -55,6 +55,10 @@ impl Connection {
         }
     }
 
+    pub(crate) fn add_header(&mut self, name: &'static str, value: &str) {
+        self.headers.push((name, value.to_owned()));
+    }
+
     /// A new pool with the same credentials and cancel flag, whose headers name no database.
     pub(crate) fn without_database(&self) -> Self {
         let mut headers = self.headers.clone();

@@ -247,12 +247,6 @@ pub enum UsageError {
     /// The URL is that of one database in an archive, and nothing says where to load it.
     #[error("this URL has a named database; choose the one to overwrite with -database NAME")]
     MissingTarget,
-    /// A file would overwrite the default database, although the cluster has others.
-    #[error(
-        "the cluster has several databases, so nothing was changed; choose the one to overwrite \
-         with -database NAME, or pass -database default"
-    )]
-    AmbiguousTarget,
     /// An entry of `-host` is malformed.
     #[error("invalid -host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
     InvalidHost(String),

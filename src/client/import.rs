@@ -12,7 +12,6 @@ use wal::{ClusterId, Settings};
 use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
-use crate::database::DATABASES;
 use crate::error::{ClientError, UsageError};
 use crate::output::{print_json, print_line};
 use crate::switch::switch;
@@ -44,11 +43,10 @@ pub struct ImportFlags {
 pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     check(file)?;
-    let cluster = Cluster::new(&flags.cluster)?;
     let tables = flags.tables.as_deref();
-    if flags.replace {
-        check_target(&flags.cluster, &cluster, tables)?;
-    } else if (tables.is_some() || is_sqlite(file)?)
+    let cluster = connect(&flags.cluster, tables, flags.replace)?;
+    if !flags.replace
+        && (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
         return Err(UsageError::WouldOverwrite(existing).into());
@@ -71,23 +69,22 @@ pub fn load_into_empty(
     upload(&cluster, "/db/load?replace=false", file, false).map(drop)
 }
 
-/// Keeps a forgotten `-database` from overwriting the default database without a question. A file
-/// does not say which of several databases it belongs to.
-pub(crate) fn check_target(
+/// Returns a client for loading a file, which does not say which database it belongs to. If the load
+/// `overwrites` data without a question, a forgotten `-database` must not select the default one.
+pub(crate) fn connect(
     flags: &ClusterFlags,
-    cluster: &Cluster,
     tables: Option<&[String]>,
-) -> Result<(), ClientError> {
-    let has_named = |list: Value| list["databases"][0].is_object();
-    // Credentials and host names can select a database too.
-    if flags.database_name()?.is_none()
-        && cluster.json(DATABASES).is_ok_and(has_named)
-        && matches!(cluster.database_and_members(), Ok((None, _)))
-        && !matches!(existing(cluster, tables), Ok(None))
+    overwrites: bool,
+) -> Result<Cluster, ClientError> {
+    let mut cluster = Cluster::new(flags)?;
+    if overwrites
+        && flags.database_name()?.is_none()
+        && !matches!(existing(&cluster, tables), Ok(None))
     {
-        return Err(UsageError::AmbiguousTarget.into());
+        // A node of 0.4 would reject an unknown parameter.
+        cluster.add_header("x-wallaby-implicit", "true");
     }
-    Ok(())
+    Ok(cluster)
 }
 
 /// Describes what a load of these tables, or of a whole database, would overwrite.

@@ -67,10 +67,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
         }
-        let (cluster, tables) = (Cluster::new(&flags.cluster)?, flags.tables.as_deref());
-        if flags.yes {
-            import::check_target(&flags.cluster, &cluster, tables)?;
-        }
+        let tables = flags.tables.as_deref();
+        let cluster = import::connect(&flags.cluster, tables, flags.yes)?;
         return load_backup(&cluster, Path::new(&flags.from), tables, flags.yes, None);
     }
     let database = flags.cluster.database_name()?;

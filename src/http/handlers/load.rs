@@ -30,6 +30,8 @@ const BOOT_HEADER_BYTES: usize = 32;
 const BOOT_MAGIC: &[u8] = b"SQLite format 3";
 /// The granularity of disk space reservations.
 const UNIT_BYTES: usize = 1 << 20;
+const AMBIGUOUS: &str = "the cluster has several databases, so nothing was changed; choose the one \
+    to overwrite with -database NAME, or pass -database default";
 
 /// Handles `/db/load`.
 pub(crate) async fn handle(
@@ -62,6 +64,10 @@ pub(crate) async fn handle(
     {
         body::ignore(request).await;
         return redirect;
+    }
+    if is_ambiguous(server, request.headers()).await {
+        body::ignore(request).await;
+        return respond::text(StatusCode::BAD_REQUEST, AMBIGUOUS);
     }
     let lease = lease_disk_space(server, &request);
     if let Err(error) = check_announced_size(server, request.headers()).await {
@@ -99,6 +105,17 @@ pub(crate) async fn handle(
         }
         Err(error) => respond::error(&error, &envelope),
     }
+}
+
+/// Whether a command has named no database, and would overwrite the default one beside others. The
+/// node decides this, because a user with only the permission `load` cannot find it out.
+async fn is_ambiguous(server: &Server, headers: &HeaderMap) -> bool {
+    if !headers.contains_key("x-wallaby-implicit") || server.record.is_some() {
+        return false;
+    }
+    // A cluster that awaits `-auto-restore` has no list, and must accept the load.
+    let named = server.host.databases().list().await;
+    named.is_ok_and(|named| named.iter().any(|record| record.deleted_at.is_none()))
 }
 
 /// Completes a successful load for `wallaby restore`, which passes the identity in its archive.

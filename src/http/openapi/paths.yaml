@@ -331,6 +331,8 @@ paths:
         - $ref: '#/components/parameters/redirect'
         - {name: identity, in: query, schema: {type: string},
           description: "Set by `wallaby restore`: the identity by which mounts know the data."}
+        - {name: X-Wallaby-Implicit, in: header, schema: {type: string},
+          description: "Set by `wallaby import`: reject the default database if there are others."}
         - $ref: '#/components/parameters/timeout'
         - $ref: '#/components/parameters/timings'
         - $ref: '#/components/parameters/pretty'

@@ -792,6 +792,11 @@ fn file_overwrites_one_of_several_databases_only_if_that_is_named() {
     insert(&mut cluster, "acme", 1);
     insert(&mut cluster, "default", 2);
     command(&cluster, &["backup", "-database=acme", file]);
+    let users = dir.path().join("users");
+    let loader = r#"[{"username": "*", "perms": ["ready", "status", "query", "load"]}]"#;
+    fs::write(&users, loader).unwrap();
+    restart_with(&mut cluster, 0, "-auth", users.to_str());
+    expect_rows(&mut cluster, "default", &[2]);
     for arguments in [
         &["import", "-replace", file][..],
         &["import", "-replace", "-tables=t", file],
