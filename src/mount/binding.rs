@@ -1,6 +1,5 @@
 //! The *binding* of a path to its database, so that missing data never looks like a first start.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -14,7 +13,7 @@ use crate::error::MountError;
 use crate::local_file::{Content, LocalFile};
 use crate::mount_point::Layout;
 use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
-use crate::search::{Found, Nodes};
+use crate::search::{Found, Nodes, find_member};
 use crate::sessions::spawn;
 use mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
@@ -60,40 +59,46 @@ impl Binding {
         nodes.for_database(&self.name, config.command.is_some().then_some(file))
     }
 
-    /// Fails unless `found` is this path's database, or has taken its place.
+    /// Fails unless `new` describes this path's database, or one that has taken its place.
     pub(crate) async fn check_identity(
         &self,
-        found: &Found,
+        new: &Record,
         config: &MountConfig,
     ) -> Result<(), MountError> {
-        let Some(record) = &self.record else {
+        let Some(old) = &self.record else {
             return Ok(());
         };
-        if record.ids.is_disjoint(&ids_of(&found.description)) {
-            return Err(mismatch(record, self.file.path(), config));
+        // The group that a database was restored from lacks what the path has written since.
+        let is_ancestor = old
+            .group
+            .zip(new.group)
+            .is_some_and(|(last, found)| found != last && old.ids.contains(&found));
+        if old.ids.is_disjoint(&new.ids) || is_ancestor {
+            return Err(mismatch(old, self.file.path(), config));
         }
         // A restore for staging has the same identity as one after a disaster. The difference is
         // that the original still runs.
-        if record.group != found.cluster.0
-            && !record.nodes.iter().any(|node| found.nodes.contains(node))
-            && let Some(node) = found.nodes.find_twin(&record.nodes, &record.ids).await?
+        if let (Some(recorded), Some(found)) = (&old.cluster, &new.cluster)
+            && recorded != found
+            && let Some(node) = find_member(&old.nodes, recorded).await?
         {
             return Err(MountError::OriginalRuns {
                 path: self.file.path().to_owned(),
-                node,
+                node: node.clone(),
                 rebind: rebind_command(config),
             });
         }
         Ok(())
     }
 
-    /// The record that binds this path to `found`.
-    pub(crate) fn record_of(&self, found: &Found, config: &MountConfig) -> Record {
+    /// The record that would bind this path to `found`.
+    pub(crate) fn record_of(&self, found: &Found) -> Record {
         Record {
             database: self.name.clone(),
-            ids: ids_of(&found.description),
-            group: found.cluster.0,
-            nodes: config.cluster.nodes.clone(),
+            ids: found.description.ids.iter().copied().collect(),
+            group: Some(found.cluster.0),
+            cluster: found.connection.cluster.clone(),
+            nodes: found.nodes.all(),
             had_tables: false,
         }
     }
@@ -206,7 +211,7 @@ pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
     for binding in Binding::read_all(&layout, config)? {
         let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);
         let found = search.await?;
-        binding.write(&found.description, &binding.record_of(&found, config))?;
+        binding.write(&found.description, &binding.record_of(&found))?;
         let path = binding.file.path().display();
         tracing::info!("{path} now belongs to the database {:?}", binding.name);
     }
@@ -232,10 +237,6 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
     let mut records = records_in(path).map_err(unreadable)?;
     records.retain(|_, record| !config.databases.contains_key(&record.database));
     Ok(records)
-}
-
-fn ids_of(description: &Description) -> BTreeSet<u128> {
-    description.ids.iter().copied().collect()
 }
 
 fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {

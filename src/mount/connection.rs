@@ -20,7 +20,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use mount_protocol::{
-    CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH, VERSION, frame,
+    CLUSTER_HEADER, CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH,
+    VERSION, frame,
 };
 
 /// Why a node does not serve the mount, or no longer does.
@@ -110,12 +111,14 @@ pub(crate) enum Purpose {
     Rebind,
 }
 
-pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// An open connection to a node, which is closed when it is dropped.
 pub(crate) struct Connection {
+    /// The short ID of the node's cluster. A node of 0.4 sends none.
+    pub(crate) cluster: Option<String>,
     request: mpsc::Sender<Bytes>,
     response: Incoming,
     decoder: Decoder,
@@ -169,6 +172,7 @@ impl Connection {
             return Err(rejection(response).await);
         }
         Ok(Self {
+            cluster: cluster_of(&response),
             request,
             response: response.into_body(),
             decoder: Decoder::default(),
@@ -207,10 +211,26 @@ impl Connection {
     }
 }
 
-pub(crate) async fn dial(
+/// Sends an anonymous GET. The body of the response can be read until the task set is dropped.
+pub(crate) async fn get(
     url: &Uri,
     tls: &TlsConnector,
-) -> Result<Box<dyn Socket>, ConnectionError> {
+) -> Result<(Response<Incoming>, JoinSet<hyper::Result<()>>), ConnectionError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(dial(url, tls).await?)).await?;
+    let mut driver = JoinSet::new();
+    driver.spawn(connection);
+    let host = url.authority().map_or("", |authority| authority.as_str());
+    let request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()));
+    let request = request.header(HOST, host).body(String::new())?;
+    Ok((sender.send_request(request).await?, driver))
+}
+
+pub(crate) fn cluster_of(response: &Response<Incoming>) -> Option<String> {
+    let value = response.headers().get(CLUSTER_HEADER)?;
+    value.to_str().ok().map(str::to_owned)
+}
+
+async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, ConnectionError> {
     let uses_tls = url.scheme_str() == Some("https");
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let port = url.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });

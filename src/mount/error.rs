@@ -87,8 +87,8 @@ pub enum MountError {
     /// The database has the identity in the record at a path, but the recorded cluster still runs.
     #[error(
         "the database of {path} was last mounted from {node}, which still runs, and this one is \
-         in another cluster, so nothing was changed. One is a copy of the other; check -host. \
-         Only if the application is to leave that cluster behind, run `{rebind}`"
+         in another cluster, so nothing was changed. One is a copy of the other; check every \
+         address in -host. Only if the application is to leave that cluster behind, run `{rebind}`"
     )]
     OriginalRuns {
         /// The file.

@@ -2,18 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use http::header::HOST;
-use http::{Request, Uri};
+use http::Uri;
 use http_body_util::BodyExt as _;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::BoxError;
-use crate::connection::dial;
+use crate::connection::get;
 use crate::error::MountError;
 
 #[derive(Clone)]
@@ -73,18 +69,7 @@ impl HealthUrl {
     }
 
     async fn get(&self) -> Result<(), BoxError> {
-        let socket = TokioIo::new(dial(&self.url, &self.tls).await?);
-        let (mut sender, connection) = http1::handshake(socket).await?;
-        let mut driver = JoinSet::new();
-        driver.spawn(connection);
-        let host = self
-            .url
-            .authority()
-            .map_or("", |authority| authority.as_str());
-        let request = Request::get(self.url.path_and_query().map_or("/", |path| path.as_str()));
-        let mut response = sender
-            .send_request(request.header(HOST, host).body(String::new())?)
-            .await?;
+        let (mut response, _driver) = get(&self.url, &self.tls).await?;
         // Many servers log an error if the client leaves early.
         let drained = async { while let Some(Ok(_)) = response.frame().await {} };
         let _ = timeout(INTERVAL, drained).await;

@@ -1,8 +1,9 @@
 //! The file that says which database a path belongs to.
 //!
 //! The *record* `FILE.wallaby` has the lines `database NAME`, `id HEX` for each ID by which the
-//! database was last known, `group HEX` for its Raft group then, `node URL` for each `-host`, and
-//! `tables` once it has had any. One ID in common identifies the database or a copy of it.
+//! database was last known, and `tables` once it has had any. One ID in common identifies the
+//! database or a copy of it. The lines `group HEX`, `cluster SHORT_ID` and `node URL` say where it
+//! was last mounted from.
 //!
 //! The placeholder only repeats the record, because applications move it away. A mount of 0.4
 //! rejects that addition, and unknown files in its directory. Until the upgrade is finalized, it is
@@ -19,8 +20,9 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Record {
     pub(crate) database: String,
     pub(crate) ids: BTreeSet<u128>,
-    pub(crate) group: u128,
-    pub(crate) nodes: Vec<String>,
+    pub(crate) group: Option<u128>,
+    pub(crate) cluster: Option<String>,
+    pub(crate) nodes: BTreeSet<String>,
     pub(crate) had_tables: bool,
 }
 
@@ -38,7 +40,8 @@ impl Record {
         Ok(is_record.then(|| Self {
             database: values("database ").collect(),
             ids: ids("id ").collect(),
-            group: ids("group ").next().unwrap_or_default(),
+            group: ids("group ").next(),
+            cluster: values("cluster ").next().map(str::to_owned),
             nodes: values("node ").map(str::to_owned).collect(),
             had_tables: text.lines().any(|line| line == TABLES),
         }))
@@ -47,7 +50,8 @@ impl Record {
     pub(crate) fn encode(&self) -> String {
         let mut lines = vec![HEADER.to_owned(), format!("database {}", self.database)];
         lines.extend(self.ids.iter().map(|id| format!("id {id:032x}")));
-        lines.push(format!("group {:032x}", self.group));
+        lines.extend(self.group.map(|id| format!("group {id:032x}")));
+        lines.extend(self.cluster.iter().map(|id| format!("cluster {id}")));
         lines.extend(self.nodes.iter().map(|node| format!("node {node}")));
         lines.extend(self.had_tables.then(|| TABLES.to_owned()));
         lines.join("\n") + "\n"

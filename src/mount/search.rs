@@ -1,6 +1,7 @@
 //! Finds the leader. All nodes are asked at once, so that a frozen node delays nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,14 +9,15 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::{ClusterConfig, DEFAULT_DATABASE};
-use crate::connection::{Authentication, Connection, ConnectionError, Outbox, Purpose};
+use crate::connection::{
+    Authentication, Connection, ConnectionError, Outbox, Purpose, cluster_of, get,
+};
 use crate::error::MountError;
-use mount_protocol::{Description, LeaderMessage, Welcome};
+use mount_protocol::{Description, LeaderMessage, PATH, Welcome};
 use transport::ClientTls;
 use wal::{ClusterId, PageSize};
 
@@ -46,16 +48,6 @@ pub(crate) struct Found {
 
 impl Nodes {
     pub(crate) fn new(config: &ClusterConfig) -> Result<Self, MountError> {
-        Self::with_verification(config, true)
-    }
-
-    fn with_verification(config: &ClusterConfig, verifies: bool) -> Result<Self, MountError> {
-        let tls = ClientTls {
-            ca_file: config.ca_file.clone(),
-            identity: None,
-            verifies,
-            setting_names: ["-ca-cert", "the certificate", "the key"],
-        };
         Ok(Self {
             database: DEFAULT_DATABASE.to_owned(),
             file: None,
@@ -63,7 +55,7 @@ impl Nodes {
             learned: Vec::new(),
             cluster: None,
             authentication: Arc::new(Authentication {
-                tls: Arc::new(tls.config()?).into(),
+                tls: connector(config.ca_file.clone(), true)?,
                 authorization: config.authorization.clone(),
             }),
         })
@@ -83,42 +75,13 @@ impl Nodes {
         }
     }
 
-    pub(crate) fn contains(&self, node: &String) -> bool {
-        self.configured.contains(node) || self.learned.contains(node)
-    }
-
-    /// Returns one of `others` that serves a database with one of `ids` in another group than
-    /// these nodes do, or that runs and does not let an anonymous client rule that out.
-    pub(crate) async fn find_twin(
-        &self,
-        others: &[String],
-        ids: &BTreeSet<u128>,
-    ) -> Result<Option<String>, MountError> {
-        // The addresses come from a file that the application can write, so they get no
-        // credentials. They may belong to a cluster with another CA.
-        let config = ClusterConfig {
-            nodes: others.to_vec(),
-            authorization: watch::channel(None).1,
-            ca_file: None,
-        };
-        let anonymous = Self::with_verification(&config, false)?.for_database(&self.database, None);
-        let is_twin = async |node: &String| match timeout(
-            ATTEMPT_TIMEOUT,
-            anonymous.connect(node, Purpose::Pages),
-        )
-        .await
-        {
-            Ok(Ok(found)) => {
-                self.cluster != Some(found.cluster.0)
-                    && found.description.ids.iter().any(|id| ids.contains(id))
-            }
-            Ok(Err(ConnectionError::Rejected(status, _))) => status == StatusCode::UNAUTHORIZED,
-            Ok(Err(ConnectionError::Redirected(_))) => true,
-            _ => false,
-        };
-        let verdicts = join_all(others.iter().map(is_twin)).await;
-        let twin = others.iter().zip(verdicts).find(|(_, is_twin)| *is_twin);
-        Ok(twin.map(|(node, _)| node.clone()))
+    /// The configured nodes, and the voters that the leader has named.
+    pub(crate) fn all(&self) -> BTreeSet<String> {
+        self.configured
+            .iter()
+            .chain(&self.learned)
+            .cloned()
+            .collect()
     }
 
     /// Connects to the nodes until a leader accepts the mount. The first search fails if the
@@ -258,6 +221,32 @@ impl Nodes {
             nodes,
         })
     }
+}
+
+/// Returns one of `nodes` that belongs to the cluster with this short ID. They get no credentials,
+/// because the application can write the file that lists them, and their CA may be another one.
+pub(crate) async fn find_member<'a>(
+    nodes: &'a BTreeSet<String>,
+    cluster: &str,
+) -> Result<Option<&'a String>, MountError> {
+    let tls = connector(None, false)?;
+    let ask = async |node| {
+        let url = format!("{node}{PATH}").parse().ok()?;
+        let (response, _driver) = timeout(ATTEMPT_TIMEOUT, get(&url, &tls)).await.ok()?.ok()?;
+        (cluster_of(&response)? == cluster).then_some(node)
+    };
+    let members = join_all(nodes.iter().map(ask)).await;
+    Ok(members.into_iter().flatten().next())
+}
+
+fn connector(ca_file: Option<PathBuf>, verifies: bool) -> Result<TlsConnector, MountError> {
+    let tls = ClientTls {
+        ca_file,
+        identity: None,
+        verifies,
+        setting_names: ["-ca-cert", "the certificate", "the key"],
+    };
+    Ok(Arc::new(tls.config()?).into())
 }
 
 /// The URL of `address` with the scheme of `node`, so that a password never leaves TLS.

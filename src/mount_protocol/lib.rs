@@ -35,6 +35,9 @@ use bytes::{Buf as _, Bytes, BytesMut};
 
 /// The path of the endpoint.
 pub const PATH: &str = "/wallaby/mount";
+/// The header with the first eight hexadecimal digits of the node's cluster ID. Every response at
+/// [`PATH`] has it, also a rejection, so that a mount needs no credentials to tell clusters apart.
+pub const CLUSTER_HEADER: &str = "x-wallaby-cluster";
 /// The value of the parameter `version`.
 pub const VERSION: &str = "1";
 /// The value of that parameter for a control connection.

@@ -105,6 +105,12 @@ fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
 
 fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
     headers.insert(VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
+    if path == mount_protocol::PATH
+        && let Ok(applied) = server.database.archiving().applied_state()
+        && let Ok(short_id) = format!("{:08x}", applied.cluster.0 >> 96).try_into()
+    {
+        headers.insert(mount_protocol::CLUSTER_HEADER, short_id);
+    }
     let methods = HeaderValue::from_static("OPTIONS, GET, POST");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     let allow_origin = server.options.allow_origin.as_deref();

@@ -243,44 +243,48 @@ fn identity_outlasts_restores_and_recoveries() {
 fn copy_is_mounted_in_place_of_its_original_only_once_that_is_gone() {
     let dir = scratch::on_disk();
     let archive = &format!("file://{}/archive", dir.path().display());
-    let Some(mut production) = Fixture::start(1, &["-archive", archive]) else {
+    let users = dir.path().join("users.json");
+    let allowed = json!([{"username": "admin", "password": "secret", "perms": ["all"]},
+        {"username": "*", "perms": ["ready", "status", "query", "execute", "databases", "join"]}]);
+    fs::write(&users, allowed.to_string()).unwrap();
+    let flags = ["-archive", archive, "-auth", users.to_str().unwrap()];
+    let Some(mut production) = Fixture::start(3, &flags) else {
         return;
     };
-    let original = production.cluster.address(0).to_owned();
-    create(&original, "a");
-    execute(&original, "a", SCHEMA);
-    wait_archived(archive, "0");
-    let users = dir.path().join("users.json");
-    let admin = json!([{"username": "admin", "password": "secret", "perms": ["all"]},
-        {"username": "*", "perms": ["ready", "status", "query"]}]);
-    fs::write(&users, admin.to_string()).unwrap();
-    let flags = ["-auto-restore", archive, "-auth", users.to_str().unwrap()];
-    let mut staging = ProcessCluster::start(1, &Formation::Join, &flags);
-    let copy = staging.address(0).to_owned();
-
+    let hosts = production.cluster.addresses();
+    create(&hosts[0], "a");
+    let admin = &format!("admin:secret@{}", hosts[0]);
+    execute(admin, "a", SCHEMA);
+    let point = |mount: &mut Mount, hosts: &str, name: &str| {
+        hosts.clone_into(&mut mount.command_line[3]);
+        let arguments = format!("-user admin:secret -database {name} MNT/{name}.db");
+        with(mount, &arguments);
+    };
     let mut mounts = ["default", "a"].map(|name| (name, Mount::prepare(&[], &[], &[])));
     for (name, mount) in &mut mounts {
-        let [at_original, at_copy] = [&original, &format!("admin:secret@{copy}")];
-        let run_at = |mount: &mut Mount, host: &String| {
-            mount.command_line[3].clone_from(host);
-            with(mount, &format!("-database {name} MNT/{name}.db"));
-        };
-        run_at(mount, at_original);
+        point(mount, &hosts[2], name);
         increment(mount, &[name]);
-        run_at(mount, at_copy);
-        assert_refused(mount, &format!("last mounted from http://{original}"));
-        with(mount, &format!("-rebind -database {name} MNT/{name}.db"));
-        assert_runs(mount);
-        run_at(mount, at_copy);
-        increment(mount, &[name]);
-        // This time, the recorded cluster tells an anonymous client nothing.
-        run_at(mount, at_original);
-        assert_refused(mount, &format!("last mounted from http://{copy}"));
     }
-    staging.stop(0);
+    wait_archived(archive, "1");
+    let staging = ProcessCluster::start(1, &Formation::Join, &["-auto-restore", archive]);
+    let copy = staging.address(0);
+    // The only node that the paths were given is down, but its cluster runs.
+    production.cluster.stop(2);
+    for (name, mount) in &mut mounts {
+        point(mount, &format!("{},{copy}", hosts[2]), name);
+        assert_refused(mount, "which still runs");
+    }
+    (0..2).for_each(|node| production.cluster.kill(node));
     for (name, mount) in &mut mounts {
         increment(mount, &[name]);
+        assert_eq!(query(copy, name, COUNTER), json!([[2]]));
     }
-    assert_eq!(query(&original, "a", COUNTER), json!([[2]]));
-    assert_eq!(production.counter(), 2);
+    drop(staging);
+    (0..3).for_each(|node| production.cluster.start_node(node));
+    production.cluster.wait_all_ready();
+    for (name, mount) in &mut mounts {
+        point(mount, &hosts[0], name);
+        assert_refused(mount, OTHER);
+        assert_eq!(query(admin, name, COUNTER), json!([[1]]));
+    }
 }
