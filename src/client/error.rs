@@ -305,6 +305,9 @@ pub enum UsageError {
 /// A failure of a statement or a dot command in the shell.
 #[derive(Debug, thiserror::Error)]
 pub enum ShellError {
+    /// `.restore` cannot ask for confirmation. Carries the warning.
+    #[error("{0} In a script, use `wallaby restore -yes FILE`.")]
+    UnconfirmedRestore(String),
     /// `COMMIT` of an aborted transaction.
     #[error("cannot commit - the transaction was aborted")]
     CommitAborted,

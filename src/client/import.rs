@@ -43,10 +43,11 @@ pub struct ImportFlags {
 pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     check(file)?;
+    let mut cluster = Cluster::new(&flags.cluster)?;
     let tables = flags.tables.as_deref();
-    let cluster = connect(&flags.cluster, tables, flags.replace)?;
-    if !flags.replace
-        && (tables.is_some() || is_sqlite(file)?)
+    if flags.replace {
+        guard_default(&mut cluster, &flags.cluster, tables)?;
+    } else if (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
         return Err(UsageError::WouldOverwrite(existing).into());
@@ -69,22 +70,18 @@ pub fn load_into_empty(
     upload(&cluster, "/db/load?replace=false", file, false).map(drop)
 }
 
-/// Returns a client for loading a file, which does not say which database it belongs to. If the load
-/// `overwrites` data without a question, a forgotten `-database` must not select the default one.
-pub(crate) fn connect(
+/// Keeps a load that asks no question from overwriting the default database beside others, if that
+/// is selected only because `-database` is missing.
+pub(crate) fn guard_default(
+    cluster: &mut Cluster,
     flags: &ClusterFlags,
     tables: Option<&[String]>,
-    overwrites: bool,
-) -> Result<Cluster, ClientError> {
-    let mut cluster = Cluster::new(flags)?;
-    if overwrites
-        && flags.database_name()?.is_none()
-        && !matches!(existing(&cluster, tables), Ok(None))
-    {
+) -> Result<(), ClientError> {
+    if flags.database_name()?.is_none() && !matches!(existing(cluster, tables), Ok(None)) {
         // A node of 0.4 would reject an unknown parameter.
         cluster.add_header("x-wallaby-implicit", "true");
     }
-    Ok(cluster)
+    Ok(())
 }
 
 /// Describes what a load of these tables, or of a whole database, would overwrite.

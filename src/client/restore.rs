@@ -67,8 +67,10 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         if flags.point.are_given() || flags.list || flags.to.is_some() {
             return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
         }
-        let tables = flags.tables.as_deref();
-        let cluster = import::connect(&flags.cluster, tables, flags.yes)?;
+        let (mut cluster, tables) = (Cluster::new(&flags.cluster)?, flags.tables.as_deref());
+        if flags.yes {
+            import::guard_default(&mut cluster, &flags.cluster, tables)?;
+        }
         return load_backup(&cluster, Path::new(&flags.from), tables, flags.yes, None);
     }
     let database = flags.cluster.database_name()?;
@@ -102,7 +104,10 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     if database.is_none() && !Store::open_database(&flags.from)?.is_default() {
         return Err(UsageError::MissingTarget.into());
     }
-    let cluster = connect(&flags.cluster, database)?;
+    let (mut cluster, tables) = (connect(&flags.cluster, database)?, flags.tables.as_deref());
+    if flags.yes {
+        import::guard_default(&mut cluster, &flags.cluster, tables)?;
+    }
     if flags.point.source.cluster_name.is_none() {
         // Only the status of the default database has the cluster's name.
         let default = Cluster::for_database(&flags.cluster, Some("default"))?;
@@ -111,7 +116,6 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&catalog, timeline, target, &file)?;
-    let tables = flags.tables.as_deref();
     let archived = Some(&restored.settings);
     let mut loaded = load_backup(&cluster, &file, tables, flags.yes, archived)?;
     if flags.tables.is_none() {

@@ -329,7 +329,12 @@ pub(super) const COMMANDS: [Command; 30] = [
         require_autocommit(session, ".restore")?;
         session.is_schema_stale = true;
         let file = Path::new(argument(words, "FILE")?);
-        restore::load_backup(&session.cluster, file, None, false, None).map(drop)
+        match restore::load_backup(&session.cluster, file, None, false, None) {
+            Err(ClientError::ConfirmationRequired(warning)) => {
+                Err(ShellError::UnconfirmedRestore(warning).into())
+            }
+            loaded => loaded.map(drop),
+        }
     }),
     command(".schema", "[TABLE]", "Show the CREATE statements", |session, words| {
         schema::schema(session, words.first().copied())

@@ -783,16 +783,17 @@ fn commands_without_a_database_spare_the_default_one() {
 }
 
 #[test]
-fn file_overwrites_one_of_several_databases_only_if_that_is_named() {
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let dir = wal_tests::scratch::on_disk();
-    let file = dir.path().join("acme.db");
+fn one_of_several_databases_is_overwritten_only_if_it_is_named() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let file = archive.path("acme.db");
     let file = file.to_str().unwrap();
     create(cluster.address(0), "acme");
     insert(&mut cluster, "acme", 1);
     insert(&mut cluster, "default", 2);
+    archive.wait_rows(&mut cluster, &[], &[2]);
     command(&cluster, &["backup", "-database=acme", file]);
-    let users = dir.path().join("users");
+    let users = archive.path("users");
     let loader = r#"[{"username": "*", "perms": ["ready", "status", "query", "load"]}]"#;
     fs::write(&users, loader).unwrap();
     restart_with(&mut cluster, 0, "-auth", users.to_str());
@@ -801,10 +802,14 @@ fn file_overwrites_one_of_several_databases_only_if_that_is_named() {
         &["import", "-replace", file][..],
         &["import", "-replace", "-tables=t", file],
         &["restore", "-yes", file],
+        &["restore", "-yes", &archive.url],
     ] {
         let output = run(&[arguments, &["-host", cluster.address(0)]].concat());
         assert_contains(&printed(&output).unwrap_err(), "-database default");
     }
+    let script = format!(".restore {file}");
+    let output = run(&["shell", "-host", cluster.address(0), &script]);
+    assert_contains(&printed(&output).unwrap_err(), "wallaby restore -yes");
     expect_rows(&mut cluster, "default", &[2]);
     command(&cluster, &["import", "-replace", "-database=default", file]);
     expect_rows(&mut cluster, "default", &[1]);
