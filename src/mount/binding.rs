@@ -13,7 +13,7 @@ use crate::error::MountError;
 use crate::local_file::{Content, LocalFile};
 use crate::mount_point::Layout;
 use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
-use crate::search::{Found, Nodes, find_member};
+use crate::search::{Found, Nodes, clusters_of};
 use crate::sessions::spawn;
 use mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
@@ -59,46 +59,38 @@ impl Binding {
         nodes.for_database(&self.name, config.command.is_some().then_some(file))
     }
 
-    /// Fails unless `new` describes this path's database, or one that has taken its place.
+    /// Returns the new record, if `found` is this path's database or has taken its place.
     pub(crate) async fn check_identity(
         &self,
-        new: &Record,
+        found: &Found,
         config: &MountConfig,
-    ) -> Result<(), MountError> {
+    ) -> Result<Record, MountError> {
+        let new = self.record_of(found);
         let Some(old) = &self.record else {
-            return Ok(());
+            return Ok(new);
         };
-        // The group that a database was restored from lacks what the path has written since.
-        let is_ancestor = old
-            .group
-            .zip(new.group)
-            .is_some_and(|(last, found)| found != last && old.ids.contains(&found));
-        if old.ids.is_disjoint(&new.ids) || is_ancestor {
+        if old.ids.is_disjoint(&new.ids) {
             return Err(mismatch(old, self.file.path(), config));
         }
-        // A restore for staging has the same identity as one after a disaster. The difference is
-        // that the original still runs.
-        if let (Some(recorded), Some(found)) = (&old.cluster, &new.cluster)
-            && recorded != found
-            && let Some(node) = find_member(&old.nodes, recorded).await?
-        {
-            return Err(MountError::OriginalRuns {
+        match rival(old, &new, &config.cluster.nodes).await? {
+            None => Ok(new),
+            Some(recorded) => Err(MountError::OtherCopy {
                 path: self.file.path().to_owned(),
-                node: node.clone(),
-                rebind: rebind_command(config),
-            });
+                recorded: recorded.clone(),
+                found: found.node.clone(),
+                rebind: rebind_command_at(&found.node, config),
+            }),
         }
-        Ok(())
     }
 
     /// The record that would bind this path to `found`.
-    pub(crate) fn record_of(&self, found: &Found) -> Record {
+    fn record_of(&self, found: &Found) -> Record {
         Record {
             database: self.name.clone(),
             ids: found.description.ids.iter().copied().collect(),
             group: Some(found.cluster.0),
             cluster: found.connection.cluster.clone(),
-            nodes: found.nodes.all(),
+            nodes: found.members(),
             had_tables: false,
         }
     }
@@ -239,6 +231,32 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
     Ok(records)
 }
 
+/// Returns a node of `old`, if the database of `new` exists beside that one and has not replaced it.
+/// A restore for staging has the same identity as one after a disaster, so only the addresses tell.
+async fn rival<'a>(
+    old: &'a Record,
+    new: &Record,
+    hosts: &[String],
+) -> Result<Option<&'a String>, MountError> {
+    // The group that a database was restored from lacks what the path has written since.
+    if new.group != old.group && new.group.is_some_and(|group| old.ids.contains(&group)) {
+        return Ok(old.nodes.first());
+    }
+    let Some(cluster) = new.cluster.as_ref() else {
+        return Ok(None);
+    };
+    if old.cluster.as_ref().is_none_or(|old| old == cluster) {
+        return Ok(None);
+    }
+    let replies = clusters_of(&old.nodes).await?;
+    if replies.is_empty() {
+        // A silent cluster that is still in `-host` may only be down.
+        return Ok(old.nodes.iter().find(|node| hosts.contains(node)));
+    }
+    let other = replies.into_iter().find(|(_, other)| other != cluster);
+    Ok(other.map(|(node, _)| node))
+}
+
 fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {
     MountError::OtherDatabase {
         path: path.to_owned(),
@@ -249,11 +267,15 @@ fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {
 
 /// The command line that rebinds this mount's paths. It lacks only the credentials.
 fn rebind_command(config: &MountConfig) -> String {
+    rebind_command_at(&config.cluster.nodes.join(","), config)
+}
+
+fn rebind_command_at(hosts: &str, config: &MountConfig) -> String {
     let quoted = |path: &PathBuf| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
         format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
     };
-    let mut words = vec![format!("-host {}", config.cluster.nodes.join(","))];
+    let mut words = vec![format!("-host {hosts}")];
     let ca_file = config.cluster.ca_file.as_ref();
     words.extend(ca_file.map(|file| format!("-ca-cert {}", quoted(file))));
     if config.may_be_directory {

@@ -84,17 +84,19 @@ pub enum MountError {
         /// The command that rebinds the path.
         rebind: String,
     },
-    /// The database has the identity in the record at a path, but the recorded cluster still runs.
+    /// The database has the identity in the record at a path, but has not replaced the recorded one.
     #[error(
-        "the database of {path} was last mounted from {node}, which still runs, and this one is \
-         in another cluster, so nothing was changed. One is a copy of the other; check every \
-         address in -host. Only if the application is to leave that cluster behind, run `{rebind}`"
+        "{path} was last mounted from {recorded}, and {found} has another copy of its database, so \
+         nothing was changed; check every address in -host. To use that copy from now on, without \
+         the writes that it lacks, run `{rebind}`"
     )]
-    OriginalRuns {
+    OtherCopy {
         /// The file.
         path: PathBuf,
         /// The URL of a node in the record.
-        node: String,
+        recorded: String,
+        /// The URL of the leader that was found.
+        found: String,
         /// The command that rebinds the path.
         rebind: String,
     },

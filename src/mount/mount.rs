@@ -274,8 +274,8 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
     let name = &binding.name;
     let nodes = binding.nodes(&setup.nodes, &setup.config);
     let found = nodes.clone().find_leader(Purpose::Pages).await?;
-    let (description, record) = (found.description.clone(), binding.record_of(&found));
-    binding.check_identity(&record, &setup.config).await?;
+    let record = binding.check_identity(&found, &setup.config).await?;
+    let description = found.description.clone();
     if setup.config.command.is_some() {
         // A cluster that would never grant the lease must say so before the path is changed.
         nodes.find_leader(Purpose::Control).await?;

@@ -39,11 +39,25 @@ pub(crate) struct Nodes {
 
 /// A connection to the leader, and what it has told the mount.
 pub(crate) struct Found {
+    /// The base URL of the leader.
+    pub(crate) node: String,
     pub(crate) connection: Connection,
     pub(crate) page_size: PageSize,
     pub(crate) cluster: ClusterId,
     pub(crate) description: Description,
     pub(crate) nodes: Nodes,
+}
+
+impl Found {
+    /// The addresses that are known to be those of the leader's cluster. A configured one is not.
+    pub(crate) fn members(&self) -> BTreeSet<String> {
+        self.nodes
+            .learned
+            .iter()
+            .chain([&self.node])
+            .cloned()
+            .collect()
+    }
 }
 
 impl Nodes {
@@ -73,15 +87,6 @@ impl Nodes {
             database: name.to_owned(),
             ..self.clone()
         }
-    }
-
-    /// The configured nodes, and the voters that the leader has named.
-    pub(crate) fn all(&self) -> BTreeSet<String> {
-        self.configured
-            .iter()
-            .chain(&self.learned)
-            .cloned()
-            .collect()
     }
 
     /// Connects to the nodes until a leader accepts the mount. The first search fails if the
@@ -214,6 +219,7 @@ impl Nodes {
             ..self.clone()
         };
         Ok(Found {
+            node: node.to_owned(),
             connection,
             page_size,
             cluster: ClusterId(cluster),
@@ -223,20 +229,19 @@ impl Nodes {
     }
 }
 
-/// Returns one of `nodes` that belongs to the cluster with this short ID. They get no credentials,
-/// because the application can write the file that lists them, and their CA may be another one.
-pub(crate) async fn find_member<'a>(
-    nodes: &'a BTreeSet<String>,
-    cluster: &str,
-) -> Result<Option<&'a String>, MountError> {
+/// Returns the short cluster ID of each of `nodes` that responds. They get no credentials, because
+/// the application can write the file that lists them, and their CA may be another one.
+pub(crate) async fn clusters_of(
+    nodes: &BTreeSet<String>,
+) -> Result<Vec<(&String, String)>, MountError> {
     let tls = connector(None, false)?;
     let ask = async |node| {
         let url = format!("{node}{PATH}").parse().ok()?;
         let (response, _driver) = timeout(ATTEMPT_TIMEOUT, get(&url, &tls)).await.ok()?.ok()?;
-        (cluster_of(&response)? == cluster).then_some(node)
+        Some((node, cluster_of(&response)?))
     };
-    let members = join_all(nodes.iter().map(ask)).await;
-    Ok(members.into_iter().flatten().next())
+    let replies = join_all(nodes.iter().map(ask)).await;
+    Ok(replies.into_iter().flatten().collect())
 }
 
 fn connector(ca_file: Option<PathBuf>, verifies: bool) -> Result<TlsConnector, MountError> {

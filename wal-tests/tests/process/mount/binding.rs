@@ -10,6 +10,7 @@ use wal_tests::{process, scratch};
 
 use super::adoption::assert_refused;
 use super::fixture::{COUNTER, Fixture, INCREMENT, SCHEMA, shell, shell_at};
+use crate::health::set_flag;
 
 const OTHER: &str = "belongs to a database";
 const EMPTY: &str = "pass -create";
@@ -268,13 +269,27 @@ fn copy_is_mounted_in_place_of_its_original_only_once_that_is_gone() {
     wait_archived(archive, "1");
     let staging = ProcessCluster::start(1, &Formation::Join, &["-auto-restore", archive]);
     let copy = staging.address(0);
+    let refuse_all = |mounts: &mut [(&str, Mount)], hosts: &str| {
+        for (name, mount) in mounts {
+            point(mount, hosts, name);
+            assert_refused(mount, "has another copy");
+        }
+    };
     // The only node that the paths were given is down, but its cluster runs.
     production.cluster.stop(2);
-    for (name, mount) in &mut mounts {
-        point(mount, &format!("{},{copy}", hosts[2]), name);
-        assert_refused(mount, "which still runs");
-    }
+    refuse_all(&mut mounts, copy);
     (0..2).for_each(|node| production.cluster.kill(node));
+    refuse_all(&mut mounts, &format!("{},{copy}", hosts[2]));
+    // As after a restore, the address has a cluster with another ID.
+    let mut successor = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    set_flag(&mut successor, 0, "-http-addr", Some(&hosts[1]));
+    successor.start_node(0);
+    wait("the successor", || {
+        let status = process::run(&["status", "-host", &hosts[1]]);
+        status.status.success()
+    });
+    refuse_all(&mut mounts, copy);
+    drop(successor);
     for (name, mount) in &mut mounts {
         increment(mount, &[name]);
         assert_eq!(query(copy, name, COUNTER), json!([[2]]));
@@ -282,9 +297,8 @@ fn copy_is_mounted_in_place_of_its_original_only_once_that_is_gone() {
     drop(staging);
     (0..3).for_each(|node| production.cluster.start_node(node));
     production.cluster.wait_all_ready();
-    for (name, mount) in &mut mounts {
-        point(mount, &hosts[0], name);
-        assert_refused(mount, OTHER);
+    refuse_all(&mut mounts, &hosts[0]);
+    for (name, _) in mounts {
         assert_eq!(query(admin, name, COUNTER), json!([[1]]));
     }
 }
