@@ -231,7 +231,7 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
     Ok(records)
 }
 
-/// Returns a node of `old`, if the database of `new` exists beside that one and has not replaced it.
+/// Returns a node of `old`, if the database of `new` has not replaced the one there.
 /// A restore for staging has the same identity as one after a disaster, so only the addresses tell.
 async fn rival<'a>(
     old: &'a Record,

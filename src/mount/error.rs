@@ -84,7 +84,7 @@ pub enum MountError {
         /// The command that rebinds the path.
         rebind: String,
     },
-    /// The database has the identity in the record at a path, but has not replaced the recorded one.
+    /// The database has the identity in the record at a path, but is another copy.
     #[error(
         "{path} was last mounted from {recorded}, and {found} has another copy of its database, so \
          nothing was changed; check every address in -host. To use that copy from now on, without \
