@@ -466,6 +466,11 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
     if let Some(archive::Branch { timeline, index }) = recovery.and_then(|record| record.parent)
         && tips.iter().any(|tip| tip.id() == timeline)
     {
+        let name = if own.store.is_default() {
+            "default"
+        } else {
+            "NAME"
+        };
         return Some(Problem::critical(
             format!(
                 "this cluster archives to timeline {id}, but {cause}. The nodes in peers.json lack \
@@ -474,8 +479,8 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
             format!(
                 "If the old cluster still runs, give this one its own -archive URL. To get those \
                  commits back in place of the writes since the recovery, run `wallaby restore \
-                 '{url}' --timeline {timeline}`. Afterwards, or to discard them, run `wallaby \
-                 archive select '{url}' --timeline {id}`."
+                 '{url}' --timeline {timeline} --database {name}`. Afterwards, or to discard them, \
+                 run `wallaby archive select '{url}' --timeline {id}`."
             ),
         ));
     }

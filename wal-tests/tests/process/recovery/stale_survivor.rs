@@ -263,11 +263,13 @@ fn survivor_that_missed_the_first_database_gets_everything_back() {
         "archive_timeline",
         "lack the commits of timeline 1",
     );
+    cluster.wait_problem(0, "archive_timeline", &["--timeline 1 --database default`"]);
     archive
         .run(&[
             "restore",
             "-yes",
             "-timeline=1",
+            "-database=default",
             "-host",
             cluster.address(0),
         ])
