@@ -130,6 +130,9 @@ pub(crate) fn load(
     } else if let Some(archived) = archived {
         if let Some(ClusterId(identity)) = archived.identity {
             query = format!("{query}&identity={identity}");
+            if let Some(origin) = archived.restored_from {
+                query = format!("{query}&origin={}", origin.cluster.0);
+            }
         }
         if let Some(file) = archived.mount_file {
             query = format!("{query}&mount_file={file}");

@@ -116,8 +116,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&catalog, timeline, target, &file)?;
-    let archived = Some(&restored.settings);
-    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, archived)?;
+    let archived = catalog.with_origin(restored.settings);
+    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived))?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
     }

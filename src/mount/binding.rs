@@ -72,7 +72,7 @@ impl Binding {
         if old.ids.is_disjoint(&new.ids) {
             return Err(mismatch(old, self.file.path(), config));
         }
-        match rival(old, &new, &config.cluster.nodes).await? {
+        match rival(old, &new, &found.description, &config.cluster.nodes).await? {
             None => Ok(new),
             Some(recorded) => Err(MountError::OtherCopy {
                 path: self.file.path().to_owned(),
@@ -236,6 +236,7 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
 async fn rival<'a>(
     old: &'a Record,
     new: &Record,
+    found: &Description,
     hosts: &[String],
 ) -> Result<Option<&'a String>, MountError> {
     // The group that a database was restored from lacks what the path has written since.
@@ -250,6 +251,10 @@ async fn rival<'a>(
     }
     let replies = clusters_of(&old.nodes).await?;
     if replies.is_empty() {
+        // A second attempt at a restore is a sibling too, but has had no application yet.
+        if found.has_run_command && new.is_sibling_of(old) {
+            return Ok(old.nodes.first());
+        }
         // A silent cluster that is still in `-host` may only be down.
         return Ok(old.nodes.iter().find(|node| hosts.contains(node)));
     }

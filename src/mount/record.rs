@@ -47,6 +47,13 @@ impl Record {
         }))
     }
 
+    /// Whether this database descends from an ancestor of `other`, and not from `other` itself.
+    pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
+        let continues = other.group.is_none_or(|group| self.ids.contains(&group));
+        let mut unknown = self.ids.difference(&other.ids);
+        !continues && unknown.all(|id| Some(*id) == self.group)
+    }
+
     pub(crate) fn encode(&self) -> String {
         let mut lines = vec![HEADER.to_owned(), format!("database {}", self.database)];
         lines.extend(self.ids.iter().map(|id| format!("id {id:032x}")));

@@ -209,6 +209,8 @@ pub struct Description {
     pub is_finalized: bool,
     /// Whether no mount has ever run a command on the database.
     pub is_unclaimed: bool,
+    /// Whether a mount has run a command on this copy, as opposed to one that it was restored from.
+    pub has_run_command: bool,
 }
 
 /// Describes the cluster to a mount that has connected.

@@ -62,6 +62,7 @@ pub use database::recent::Recent;
 pub use database::restoring::Restoring;
 pub use database::session::{Cursor, SessionResponse};
 pub use database::status::{LeaderProbeError, Monitor};
+pub use forwarding::messages::ArchivedIdentity;
 pub use maintenance::MaintenanceError;
 pub use mounts::MountRequest;
 pub use raft_log::log::SegmentName;

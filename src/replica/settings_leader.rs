@@ -93,10 +93,13 @@ impl SettingsLeader {
             SettingsRequest::Report => {}
             SettingsRequest::FinalizeUpgrade => self.finalize_upgrade(timeout).await?,
             SettingsRequest::AdoptClusterVersion => self.adopt_cluster_version().await?,
-            SettingsRequest::Identity(id, file) => {
-                if let Some(id) = id.map(ClusterId) {
-                    self.commit(Change::Identity(id), timeout).await?;
+            SettingsRequest::Identity(archived) => {
+                if let Some(id) = archived.identity.map(ClusterId) {
+                    let own = self.consensus.cluster_id();
+                    let origin = archived.origin.map(ClusterId).filter(|id| Some(*id) != own);
+                    self.commit(Change::Identity(id, origin), timeout).await?;
                 }
+                let file = archived.mount_file;
                 if file.is_some() && self.settings.get().mount_file.is_none() {
                     self.commit(Change::MountFile(file), timeout).await?;
                 }

@@ -65,8 +65,8 @@ pub enum Change {
     Departures(Option<Departures>),
     /// Raises the cluster version to that of this release, and makes this ID the identity.
     FinalizeUpgrade(ClusterId),
-    /// Replaces the identity, if the database has one.
-    Identity(ClusterId),
+    /// Replaces the identity, and `loaded_from` if one is given, if the database has an identity.
+    Identity(ClusterId, Option<ClusterId>),
     /// Records or forgets the file name of the mounted application.
     MountFile(Option<u64>),
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
@@ -140,7 +140,11 @@ impl Change {
                 settings.cluster_version = ClusterVersion::CURRENT;
                 settings.identity.get_or_insert(cluster);
             }
-            Self::Identity(identity) => settings.identity = settings.identity.and(Some(identity)),
+            Self::Identity(..) if settings.identity.is_none() => {}
+            Self::Identity(identity, origin) => {
+                settings.identity = Some(identity);
+                settings.loaded_from = origin.or(settings.loaded_from);
+            }
             Self::MountFile(file) => settings.mount_file = file,
             Self::Load {
                 foreign_keys,

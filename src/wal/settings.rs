@@ -25,6 +25,7 @@
 //! | 16 | 16 | `identity` |
 //! | 17 | 8 | `mount_file` |
 //! | 18 | any | None; these fields form a [`VersionVector`](crate::VersionVector) |
+//! | 19 | 16 | `loaded_from` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -76,6 +77,9 @@ pub struct Settings {
     pub identity: Option<ClusterId>,
     /// From cluster version 0.5: the checksum of the file name under which a command last ran.
     pub mount_file: Option<u64>,
+    /// Beside `identity`: the other cluster whose archive `wallaby restore` last loaded. Unlike
+    /// `restored_from`, it does not let this cluster continue that archive.
+    pub loaded_from: Option<ClusterId>,
 }
 
 /// The oldest release that may run in a cluster. It enables all formats and requests of that
@@ -224,6 +228,7 @@ impl Settings {
             ),
             (16, self.identity.map(|id| id.0.to_le_bytes().to_vec())),
             (17, number(self.mount_file)),
+            (19, self.loaded_from.map(|id| id.0.to_le_bytes().to_vec())),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -274,6 +279,7 @@ impl Settings {
                 (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
                 (16, _) => settings.identity = Some(ClusterId(id(value)?)),
                 (17, _) => settings.mount_file = Some(number?),
+                (19, _) => settings.loaded_from = Some(ClusterId(id(value)?)),
                 (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }

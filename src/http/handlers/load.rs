@@ -9,7 +9,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
 use host::DatabaseState;
-use replica::{Content, Upload};
+use replica::{ArchivedIdentity, Content, Upload};
 use runtime::auth::Credentials;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LoadOptions, RequestError, SqlResponse};
@@ -125,11 +125,14 @@ async fn adopt_identity(
     caller: Option<Credentials>,
     served: SqlResponse,
 ) -> Result<SqlResponse, RequestError> {
-    let identity: Option<u128> = parameters.text("identity").and_then(|it| it.parse().ok());
-    let file: Option<u64> = parameters.text("mount_file").and_then(|it| it.parse().ok());
-    if (identity.is_some() || file.is_some()) && served.reply.errors().next().is_none() {
+    let archived = ArchivedIdentity {
+        identity: parameters.text("identity").and_then(|it| it.parse().ok()),
+        origin: parameters.text("origin").and_then(|it| it.parse().ok()),
+        mount_file: parameters.text("mount_file").and_then(|it| it.parse().ok()),
+    };
+    if archived != ArchivedIdentity::default() && served.reply.errors().next().is_none() {
         let admin = server.database.admin();
-        let adopting = admin.adopt_identity(identity, file, parameters.timeout, caller);
+        let adopting = admin.adopt_identity(archived, parameters.timeout, caller);
         adopting.await.map_err(|error| {
             RequestError::Unknown(format!(
                 "the data was loaded, but mounts may need -rebind: {error}"

@@ -34,7 +34,7 @@ pub(crate) fn validate(
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
         Endpoint::Load => {
-            "tables, replace, timeout, redirect, pretty, timings, identity, mount_file"
+            "tables, replace, timeout, redirect, pretty, timings, identity, origin, mount_file"
         }
         Endpoint::Boot | Endpoint::Finalize | Endpoint::Promote | Endpoint::SetCapture(_) => {
             "timeout"

@@ -8,7 +8,7 @@ use tokio::time::timeout_at;
 
 use super::read_index::{READINESS, catch_up_with_leader};
 use super::routing::run_on_leader;
-use crate::forwarding::messages::{Operation, SettingsRequest};
+use crate::forwarding::messages::{ArchivedIdentity, Operation, SettingsRequest};
 use crate::maintenance::MaintenanceError;
 use crate::replica::active_requests::list_active_requests;
 use crate::replica::close::share;
@@ -199,14 +199,13 @@ impl<'a> Admin<'a> {
     /// See [`RequestError`].
     pub fn adopt_identity(
         self,
-        identity: Option<u128>,
-        mount_file: Option<u64>,
+        archived: ArchivedIdentity,
         timeout: Duration,
         caller: Option<Credentials>,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
             if self.slot.replica()?.group.consensus.cluster_version() >= ClusterVersion::V0_5 {
-                let work = Operation::Settings(SettingsRequest::Identity(identity, mount_file));
+                let work = Operation::Settings(SettingsRequest::Identity(archived));
                 run_on_leader(self.slot, work, timeout, caller).await?;
             }
             Ok(())

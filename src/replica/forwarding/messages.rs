@@ -90,8 +90,19 @@ pub(crate) enum SettingsRequest {
     FinalizeUpgrade,
     /// Adopt the cluster version that the leader has just committed. Every member serves this.
     AdoptClusterVersion,
-    /// Adopt the identity and the `mount_file` of a loaded archive. Needs cluster version 0.5.
-    Identity(Option<u128>, Option<u64>),
+    /// Adopt the identity of a loaded archive. Needs cluster version 0.5.
+    Identity(ArchivedIdentity),
+}
+
+/// What mounts know the data of an archive by.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct ArchivedIdentity {
+    /// The permanent identity of a default database.
+    pub identity: Option<u128>,
+    /// The ID of the cluster that wrote the archive.
+    pub origin: Option<u128>,
+    /// The checksum of the file name of the mounted application.
+    pub mount_file: Option<u64>,
 }
 
 /// The state of the member that has served a [`SettingsRequest`].

@@ -81,15 +81,14 @@ impl Mounts {
         let dir = self.options.data_dir.clone();
         let cluster = self.consensus.cluster_id();
         let recovered = blocking(move || recovered_from(&dir, cluster?).ok()?).await;
-        let ids = [settings.identity, restored, recovered]
-            .into_iter()
-            .flatten();
+        let ids = [settings.identity, restored, settings.loaded_from, recovered];
         Description {
-            ids: ids.map(|id| id.0).chain(uuid).collect(),
+            ids: ids.iter().flatten().map(|id| id.0).chain(uuid).collect(),
             file: self.application_file(),
             is_finalized: self.is_finalized(),
             // A mount of 0.4 leaves only an epoch, and a restore keeps only the file name.
             is_unclaimed: settings.mount_file.is_none() && settings.mount_lease.epoch == 0,
+            has_run_command: settings.mount_lease.epoch > 0,
         }
     }
 

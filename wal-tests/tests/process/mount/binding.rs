@@ -165,15 +165,19 @@ fn standby_with_another_file_name_is_rejected() {
     assert_eq!(fixture.counter(), 1);
 }
 
+fn wait_counter(archive: &str, name: &str, counter: &str) {
+    wait("the archive to have the last commit", || {
+        let dir = scratch::on_disk();
+        let to = dir.path().to_str().unwrap();
+        let output = process::run(&["restore", "-database", name, archive, to]);
+        let file = dir.path().join("restored.db");
+        output.status.success() && shell_at(&file).run(COUNTER) == counter
+    });
+}
+
 fn wait_archived(archive: &str, counter: &str) {
     for name in ["default", "a"] {
-        wait("the archive to have the last commit", || {
-            let dir = scratch::on_disk();
-            let to = dir.path().to_str().unwrap();
-            let output = process::run(&["restore", "-database", name, archive, to]);
-            let file = dir.path().join("restored.db");
-            output.status.success() && shell_at(&file).run(COUNTER) == counter
-        });
+        wait_counter(archive, name, counter);
     }
 }
 
@@ -183,6 +187,28 @@ fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
     fixture.cluster.stop(0);
     fs::remove_dir_all(fixture.cluster.data_dir(0)).unwrap();
     fixture.cluster.start_all(&Formation::Join);
+}
+
+fn recover_at_new_address(cluster: &mut ProcessCluster) {
+    cluster.stop(0);
+    cluster.move_node(0);
+    let peers = json!([{ "id": "node1", "address": cluster.flag(0, "-raft-addr") }]);
+    let file = cluster.data_dir(0).join("raft/peers.json");
+    fs::write(file, peers.to_string()).unwrap();
+    cluster.start_node(0);
+}
+
+#[test]
+fn application_follows_its_named_database_to_a_recovered_cluster() {
+    let Some(Fixture { mut cluster }) = Fixture::start(1, &[]) else {
+        return;
+    };
+    create(cluster.address(0), "a");
+    let mount = &mut Mount::prepare(&cluster.addresses(), &[], &[]);
+    assert_runs(with(mount, "-create -database a MNT/a.db -- true"));
+    recover_at_new_address(&mut cluster);
+    cluster.address(0).clone_into(&mut mount.command_line[3]);
+    assert_runs(mount);
 }
 
 #[test]
@@ -229,15 +255,62 @@ fn identity_outlasts_restores_and_recoveries() {
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);
     assert_runs(with(standby, "MNT/other.db -- true"));
 
-    cluster.stop(0);
-    cluster.move_node(0);
-    let peers = json!([{ "id": "node1", "address": cluster.flag(0, "-raft-addr") }]);
-    let file = cluster.data_dir(0).join("raft/peers.json");
-    fs::write(file, peers.to_string()).unwrap();
-    cluster.start_node(0);
+    recover_at_new_address(cluster);
     cluster.address(0).clone_into(&mut idle.command_line[3]);
     increment(with(idle, "MNT"), &["default"]);
     assert_eq!(fixture.counter(), 3);
+}
+
+#[test]
+fn path_of_a_stopped_copy_rejects_a_production_that_was_restored_too() {
+    let dir = scratch::on_disk();
+    let [first, second, third] =
+        &["1", "2", "3"].map(|name| format!("file://{}/{name}", dir.path().display()));
+    let Some(original) = Fixture::start(1, &["-archive", first]) else {
+        return;
+    };
+    let restore = |flags: &[&str], archive: &str| {
+        let cluster = ProcessCluster::start(1, &Formation::Join, flags);
+        let restored = process::run(&["restore", "-host", cluster.address(0), archive]);
+        assert!(restored.status.success(), "{restored:?}");
+        cluster
+    };
+    let point = |mount: &mut Mount, cluster: &ProcessCluster| {
+        cluster.address(0).clone_into(&mut mount.command_line[3]);
+        with(
+            mount,
+            "MNT/a.db -- sqlite3 MNT/a.db UPDATE\tcounter\tSET\tn=n+1",
+        );
+    };
+    let run = |mount: &mut Mount, cluster: &ProcessCluster| {
+        point(mount, cluster);
+        assert_runs(mount);
+    };
+    let [holder, standby, older, newer] = &mut [(); 4].map(|()| Mount::prepare(&[], &[], &[]));
+    point(holder, &original.cluster);
+    holder.command_line.insert(6, "-create".to_owned());
+    assert_runs(holder);
+    wait_counter(first, "default", "1");
+    drop(original);
+    run(older, &restore(&[], first));
+    // The first attempt at a restore is abandoned.
+    run(holder, &restore(&[], first));
+    let production = restore(&["-archive", second], first);
+    run(holder, &production);
+    run(standby, &production);
+    wait_counter(second, "default", "3");
+    run(newer, &restore(&[], second));
+    for staging in [older, newer] {
+        point(staging, &production);
+        assert_refused(staging, "has another copy");
+    }
+    run(holder, &production);
+    wait_counter(second, "default", "4");
+    drop(production);
+    let successor = restore(&["-archive", third], second);
+    run(holder, &successor);
+    run(standby, &successor);
+    wait_counter(third, "default", "6");
 }
 
 #[test]
