@@ -19,10 +19,14 @@ BEYOND_THE_SCHEMA = [
     # Parameters that depend on each other or on the body.
     r"freshness_strict requires|`tables` requires fmt=sql|`vacuum` applies only|`from` is required",
     r"^no statements|^invalid JSON body|^invalid request\n|Idempotency-Key was used",
+    r"use only one of `database` and `after`",
+    # A queued write that waits, with a `timeout` near zero.
+    r"^queue wait timeout",
     # The content of strings and uploads.
     r"(from|Last-Event-ID) cannot be|`tables` is empty|contains another parameter|missing ID",
     r"invalid SQLite data|neither a SQLite file nor SQL|a blob needs a base64|is not a member",
-    r"the request body is empty",
+    r"the request body is empty|^no such table: |`after` must be the `id`",
+    r"^unrecognized token: |^near .*: syntax error",
     r'"code":"(SQLITE_ERROR|SQL_NO_STATEMENT|SQL_MANY_STATEMENTS|ARGS_INVALID)"',
     # Numbers beyond 64 bits, and integers written as 1.0.
     r"is not a valid duration|is not a log index|signed 64-bit|invalid number|unsupported type \d",
