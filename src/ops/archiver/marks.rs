@@ -29,7 +29,9 @@ impl Context {
             .filter(|mark| matches!(mark, Mark::Damaged(_)))
             .count();
         let marked = (count > 0).then(|| {
-            let cause = format!("the archive of {count} of the databases has failed verification");
+            let cause = format!(
+                "the archive of {count} of the databases was missing or failed verification"
+            );
             Problem::critical(cause, self.damage_remedy())
         });
         let monitor = self.database.monitor();

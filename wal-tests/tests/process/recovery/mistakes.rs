@@ -607,7 +607,8 @@ fn volume_that_returns_after_its_replacement_counts_only_when_repaired() {
 #[test]
 fn deleted_archive_of_a_sleeper_is_uploaded_again() {
     let archive = Archive::new();
-    let mut cluster = archive.start(1, &[SLEEPY]);
+    // A small database must be verified even if the disk has no space for the largest log.
+    let mut cluster = archive.start(1, &[SLEEPY, "-log-catch-up=1024GiB"]);
     let acme = create_archived(&archive, &mut cluster, "acme", 1);
     let own = format!("archive/databases/{}", acme["DbId"].as_str().unwrap());
     // The open catalog knows that it has lost its history, which an operator must acknowledge.
