@@ -6,7 +6,7 @@
 //! seen every earlier commit. A transaction that writes is checked again by the fence.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
@@ -267,7 +267,8 @@ impl TransactionService {
             return self.resolve(handle, &segment, ending, wait).await;
         }
         if *sequence != handle.sequence {
-            return Ok(SessionReply::Stale);
+            drop(sequence);
+            return self.resolve_stale(handle, &segment, wait).await;
         }
         let is_fetch = continuation == Continuation::Fetch;
         *sequence = if is_fetch { *sequence } else { next_sequence };
@@ -385,13 +386,9 @@ impl TransactionService {
         ending: Option<Ending>,
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
-        // A late duplicate of the first statement may have registered a committed transaction anew.
-        let is_decided = matches!(
-            self.reply_cache.lookup(handle.id.commit_key()),
-            CacheLookup::Hit(..)
-        );
+        let has_failed = matches!(ending, Some(Ending::Aborted(_) | Ending::RolledBack));
         let is_committed = match ending {
-            Some(Ending::Aborted(_) | Ending::RolledBack) if is_decided => false,
+            _ if has_failed && self.is_decided(handle, wait).await? => false,
             Some(Ending::Aborted(error)) => return Ok(SessionReply::Failed(error)),
             Some(Ending::RolledBack) => {
                 return Ok(SessionReply::Failed(lost("an earlier request ended it")));
@@ -427,6 +424,37 @@ impl TransactionService {
                 SessionReply::Failed(lost("the leader changed"))
             },
         )
+    }
+
+    /// Replies to a request whose handle is not the latest one of the open transaction.
+    async fn resolve_stale(
+        &self,
+        handle: TransactionHandle,
+        segment: &Segment,
+        wait: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        if self.is_decided(handle, wait).await? {
+            return self.resolve(handle, segment, None, wait).await;
+        }
+        Ok(SessionReply::Stale)
+    }
+
+    /// Whether the log has the outcome of a transaction. Its first statement may have reached two
+    /// leaders, so this node's own record may be that of a duplicate, which proves nothing.
+    async fn is_decided(
+        &self,
+        handle: TransactionHandle,
+        wait: Duration,
+    ) -> Result<bool, LeaderError> {
+        if handle.reader.is_none() {
+            let deadline = Instant::now() + wait;
+            let confirmed = self.reads.confirmed().await?;
+            if !self.reads.reach(confirmed, deadline).await? {
+                return Err(LeaderError::NotLeader);
+            }
+        }
+        let decision = self.reply_cache.lookup(handle.id.commit_key());
+        Ok(matches!(decision, CacheLookup::Hit(..)))
     }
 
     /// Enforces the limits that must interrupt a running statement, or that apply to readers.

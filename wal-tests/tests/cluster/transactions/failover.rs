@@ -81,6 +81,34 @@ fn waiter_on_deposed_leader_moves() {
     });
 }
 
+/// Both leaders have run the first statement, so the old one knows a transaction with the same ID.
+#[test]
+fn deposed_leader_does_not_deny_the_commit_of_its_successor() {
+    simulated(|| {
+        for is_rolled_back in [true, false] {
+            let (cluster, old) = start(no_idle_timeout);
+            let mut client = Connection::begin(&cluster, old, "BEGIN");
+            let mut duplicate = client.clone();
+            duplicate.must(&cluster, old, "INSERT INTO t VALUES(1)");
+            if is_rolled_back {
+                duplicate.must(&cluster, old, "ROLLBACK");
+            }
+            cluster.cut_off(old);
+            cluster.pause(old);
+            sleep(Duration::from_secs(3));
+            let node = others(old)[0];
+            client.must(&cluster, node, "INSERT INTO t VALUES(1)");
+            client.clone().must(&cluster, node, "COMMIT");
+            let resent = client.send(&cluster, old, "COMMIT");
+            cluster.resume(old);
+            sleep(Duration::from_millis(100));
+            cluster.heal();
+            assert_eq!(client.receive(&cluster, resent), Ok(vec![]));
+            assert_rows(&cluster, &[1]);
+        }
+    });
+}
+
 #[test]
 fn leadership_transfer_lets_holder_finish() {
     simulated(|| {
