@@ -41,6 +41,7 @@ use bytes::Buf as _;
 use mutants::Bug;
 use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
+use super::directory::Directory;
 use super::disk_calls::{DiskTarget, disk_sync};
 use super::error::Error;
 use super::overlay::{Overlay, last_frames};
@@ -453,6 +454,7 @@ fn replace(dir: &Path, path: &Path, bytes: &[u8]) -> io::Result<()> {
         .open(&temporary)?;
     file.write_all(bytes)?;
     disk_sync(DiskTarget::Checkpoint, 0, || file.sync_all())?;
+    let directory = Directory::new(dir);
     std::fs::rename(&temporary, path)?;
-    disk_sync(DiskTarget::Checkpoint, 0, || File::open(dir)?.sync_all())
+    disk_sync(DiskTarget::Checkpoint, 0, || directory.sync())
 }

@@ -26,6 +26,7 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 use wal::{PageNumber, PageSize};
 
+use super::directory::Directory;
 use super::disk_calls::{DiskTarget, disk_call, disk_sync};
 use super::error::Error;
 use super::idle_readers::{IdleReaders, SHARED};
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// [`Database::open`](super::Database::open) has acquired its own locks.
 #[derive(Debug)]
 pub struct StartLock {
-    dir: PathBuf,
+    dir: Directory,
     path: PathBuf,
     file: Arc<MainFile>,
 }
@@ -55,9 +56,9 @@ static OPEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 impl MainFile {
     /// Opens the file, or fails if this process already has it open. Closing either of two
     /// descriptors would release the locks taken through the other.
-    fn open(path: &Path) -> Result<Self, Error> {
+    fn open(directory: &Directory, path: &Path) -> Result<Self, Error> {
         let fail = |source| Error::io("open", path, source);
-        let dir = path.parent().unwrap_or(path).canonicalize().map_err(fail)?;
+        let dir = directory.path().canonicalize().map_err(fail)?;
         let real_path = dir.join(StartLock::FILE_NAME);
         let mut open = OPEN.lock();
         if open.contains(&real_path) {
@@ -87,7 +88,7 @@ impl MainFile {
         };
         if is_new {
             // Make the directory entry durable before anything depends on the file.
-            let synced = File::open(&dir).and_then(|dir| dir.sync_all());
+            let synced = directory.sync();
             synced.map_err(|source| Error::io("sync", &dir, source))?;
         }
         Ok(main_file)
@@ -123,7 +124,8 @@ impl StartLock {
     /// fails.
     pub fn acquire(dir: &Path, wait: Duration) -> Result<Self, Error> {
         let path = dir.join(Self::FILE_NAME);
-        let mut file = MainFile::open(&path)?;
+        let directory = Directory::new(dir);
+        let mut file = MainFile::open(&directory, &path)?;
         let begin = Instant::now();
         let mut has_warned = false;
         loop {
@@ -156,7 +158,7 @@ impl StartLock {
             thread::sleep(POLL_INTERVAL);
         }
         Ok(Self {
-            dir: dir.to_owned(),
+            dir: directory,
             path,
             file: Arc::new(file),
         })
@@ -171,7 +173,7 @@ impl StartLock {
     /// Returns the data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.path()
     }
 
     /// Returns the path of the main file.
@@ -194,7 +196,7 @@ impl StartLock {
     }
 
     pub(super) fn wal_path(&self) -> PathBuf {
-        beside(&self.dir, "-wal")
+        beside(self.dir(), "-wal")
     }
 
     /// Runs a checkpoint's sync of the WAL or the main file. Neither has more unsynced data than
@@ -207,8 +209,8 @@ impl StartLock {
     /// Syncs the data directory. The WAL's directory entry must be durable before a checkpoint
     /// record depends on it, because directory entries can reach the disk in any order.
     pub(super) fn sync_names(&self) -> Result<(), Error> {
-        let synced = disk_call(DiskTarget::Directory, || File::open(&self.dir)?.sync_all());
-        synced.map_err(|error| Error::io("sync", &self.dir, error))
+        let synced = disk_call(DiskTarget::Directory, || self.dir.sync());
+        synced.map_err(|error| Error::io("sync", self.dir(), error))
     }
 
     /// Deletes the WAL and the WAL-index, or empties them if idle readers have them open. The lock
@@ -221,7 +223,7 @@ impl StartLock {
                 .map_err(|error| Error::io("empty", &path, error));
         }
         for suffix in ["-wal", "-shm"] {
-            let path = beside(&self.dir, suffix);
+            let path = beside(self.dir(), suffix);
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(Error::io("remove", &path, error));
@@ -237,7 +239,7 @@ impl StartLock {
     pub(super) fn publish_wal(&self) -> Result<(), Error> {
         let readers = self.file.idle_readers.as_ref();
         let published = readers.map_or(Ok(()), IdleReaders::invalidate_index);
-        published.map_err(|error| Error::io("write", &beside(&self.dir, "-shm"), error))
+        published.map_err(|error| Error::io("write", &beside(self.dir(), "-shm"), error))
     }
 
     /// Overwrites a page of the main file and syncs it. The lock must still be held.

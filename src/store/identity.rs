@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use bytes::Buf as _;
 
 use mutants::{self, Bug};
-use pages::{DiskTarget, disk_sync};
+use pages::{Directory, DiskTarget, disk_sync};
 use raft_log::{Member, Role};
 use runtime::config::{DatabaseConfig, NodeConfig};
 use runtime::error::{Error, REBUILD};
@@ -226,8 +226,9 @@ pub fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> 
         let mut file = options.open(&temporary)?;
         file.write_all(bytes)?;
         disk_sync(DiskTarget::Directory, 0, || file.sync_all())?;
+        let directory = Directory::new(dir);
         fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()
+        directory.sync()
     };
     write().map_err(Error::io(format!("write {}", path.display())))
 }

@@ -26,7 +26,7 @@ use crate::settings::SettingsStore;
 use crate::spool::{Spool, remove_installed};
 use crate::watched_files::Watched;
 use pages::{CheckpointRecord, PageHashes, Salvage, StartLock, is_remnant};
-use pages::{DiskTarget, disk_call};
+use pages::{Directory, DiskTarget, disk_call};
 use raft_log::codec::{decode_membership, encode_membership};
 use raft_log::log::{Files, Log, LogError, LogIdentity, RealFiles, SegmentName};
 use raft_log::{StoredMembership, Vote, log_id_of, position_of};
@@ -326,7 +326,7 @@ fn recover_database(
 
 /// The last process may have died between a rename and its sync, and recovery relies on names.
 fn sync_names(dir: &Path) -> Result<(), Error> {
-    let synced = disk_call(DiskTarget::Directory, || fs::File::open(dir)?.sync_all());
+    let synced = disk_call(DiskTarget::Directory, || Directory::new(dir).sync());
     synced.map_err(Error::io(format!("sync {}", dir.display())))
 }
 

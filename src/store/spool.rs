@@ -49,7 +49,7 @@ use crate::scratch::{Scratch, is_scratch_file};
 use crate::snapshot::PageImage;
 use index::Index;
 use mutants::Bug;
-use pages::{DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
+use pages::{Directory, DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
 use runtime::error::{Error, REBUILD};
 use wal::{ClusterVersion, PageHash, PageNumber, PageSize};
 
@@ -269,8 +269,9 @@ impl IncomingPages {
             self.file.write_all_at(&trailer, end)?;
             self.file.set_len(end + trailer.len() as u64)?;
             disk_call(DiskTarget::Temporary, || self.file.sync_all())?;
+            let directory = Directory::new(dir);
             fs::rename(&self.path, &installing)?;
-            File::open(dir)?.sync_all()
+            directory.sync()
         };
         disk_sync(DiskTarget::Temporary, self.file_bytes(), finalize)
             .map_err(Error::io(format!("finalize {}", self.path.display())))?;
@@ -597,10 +598,11 @@ fn parse_head(record: &[u8]) -> (Option<PageNumber>, u32) {
 
 /// Deletes the complete spool in `dir`, if any. A checkpoint record must cover it. Blocks.
 pub(crate) fn remove_installed(dir: &Path) -> Result<(), Error> {
+    let directory = Directory::new(dir);
     let remove = |name| match fs::remove_file(dir.join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         // A consumed spool that outlived its manifest would count as corrupt.
-        removed => removed.and_then(|()| File::open(dir)?.sync_all()),
+        removed => removed.and_then(|()| directory.sync()),
     };
     let mut names = [INSTALLING, INSTALLING_MANIFEST].into_iter();
     disk_call(DiskTarget::Directory, || names.try_for_each(remove))

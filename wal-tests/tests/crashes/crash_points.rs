@@ -24,9 +24,10 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use oracle::Expectation;
+use pages::{Directory, StartLock};
 use scenario::NodeTrace;
 use tokio::runtime::Runtime;
 use wal_tests::recorder::{self, FailureKind, Fault};
@@ -386,6 +387,26 @@ fn io_error_keeps_acknowledged_writes() {
         "too few injected errors were reached"
     );
     assert!(counters.during_recovery > 0, "no error caused a reopening");
+}
+
+/// A new node saves its identity, its members and its settings on three threads at once.
+#[test]
+fn failed_directory_sync_reaches_every_writer() {
+    let dir = scratch::on_disk();
+    let directory = Directory::new(dir.path());
+    std::fs::write(dir.path().join("settings"), "").unwrap();
+    // The first call creates the main file.
+    let fault = Fault {
+        call: 2,
+        failure_kind: FailureKind::Io,
+    };
+    let recording = recorder::watch(dir.path(), Some(fault));
+    StartLock::acquire(dir.path(), Duration::ZERO).unwrap_err();
+    let events = trace::decode(&recording.finish()).unwrap();
+    let last = &events.last().unwrap().0;
+    assert!(matches!(last, Event::SyncDir { failed: true, .. }));
+    assert!(directory.sync().is_err());
+    Directory::new(dir.path()).sync().unwrap();
 }
 
 /// Checks the disk state after an injected I/O error. Returns a label for the outcome.
