@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, OpenFlags};
 
 use crate::client::Snapshot;
+use crate::cluster::ProcessCluster;
 use crate::process::{self, Process, Signal};
 use crate::scratch;
 use crate::stalling_disk::StallingDisk;
@@ -311,10 +312,23 @@ impl Mount {
     /// Waits until SQLite reads exactly the pages of `snapshot` from the mount.
     #[track_caller]
     pub fn assert_identical(&self, snapshot: &Snapshot) {
+        self.wait_pages(|pages| pages == snapshot.bytes);
+    }
+
+    /// Like [`Self::assert_identical`], for a cluster that may still commit by itself: the leader
+    /// publishes changed statistics two seconds after a mount's commit.
+    #[track_caller]
+    pub fn assert_follows(&self, cluster: &ProcessCluster) {
+        let snapshot = || cluster.client().snapshot(cluster.address(0));
+        self.wait_pages(|pages| snapshot().is_ok_and(|it| pages == it.bytes));
+    }
+
+    #[track_caller]
+    fn wait_pages(&self, are_expected: impl Fn(&[u8]) -> bool) {
         wait("the mount to have the cluster's pages", || {
             let mut connection = self.connect();
             let pages = connection.serialize(rusqlite::MAIN_DB);
-            pages.is_ok_and(|pages| *pages == *snapshot.bytes)
+            pages.is_ok_and(|pages| are_expected(&pages))
         });
         assert!(!self.log_text().contains("panicked"), "the mount panicked");
     }

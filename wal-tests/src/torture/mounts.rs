@@ -176,7 +176,7 @@ impl Mounts {
         let verdict = self.ledger.check(&cluster.open(snapshot));
         let verdict = verdict.expect("failed to read the ledger");
         for mount in &mut self.mounts {
-            mount.assert_identical(snapshot);
+            mount.assert_follows(cluster);
             if !verdict.violations.is_empty() {
                 mount.keep();
             }

@@ -344,7 +344,7 @@ impl Site {
     fn final_values(&mut self, sql: &str) -> Vec<String> {
         let snapshot = self.cluster.assert_identical();
         for mount in &self.mounts {
-            mount.assert_identical(&snapshot);
+            mount.assert_follows(&self.cluster);
         }
         let database = self.cluster.open(&snapshot);
         let mut statement = database.prepare(sql).unwrap();
