@@ -387,8 +387,10 @@ impl TransactionService {
         wait: Duration,
     ) -> Result<SessionReply, LeaderError> {
         let has_failed = matches!(ending, Some(Ending::Aborted(_) | Ending::RolledBack));
+        let may_be_forgotten = segment.may_commit() && handle.age() > RESOLUTION_WINDOW;
         let is_committed = match ending {
             _ if has_failed && self.is_decided(handle, wait).await? => false,
+            _ if has_failed && may_be_forgotten && self.may_be_from_other_leader(handle) => false,
             Some(Ending::Aborted(error)) => return Ok(SessionReply::Failed(error)),
             Some(Ending::RolledBack) => {
                 return Ok(SessionReply::Failed(lost("an earlier request ended it")));
@@ -418,7 +420,7 @@ impl TransactionService {
                 SessionReply::Committed
             } else if decision.is_some() {
                 SessionReply::Failed(ended_earlier())
-            } else if segment.may_commit() && handle.age() > RESOLUTION_WINDOW {
+            } else if may_be_forgotten {
                 SessionReply::Failed(expired("the leader no longer knows it", true))
             } else {
                 SessionReply::Failed(lost("the leader changed"))
@@ -455,6 +457,14 @@ impl TransactionService {
         }
         let decision = self.reply_cache.lookup(handle.id.commit_key());
         Ok(matches!(decision, CacheLookup::Hit(..)))
+    }
+
+    /// Whether the leader may have changed since `handle` was issued.
+    fn may_be_from_other_leader(&self, handle: TransactionHandle) -> bool {
+        // The age is rounded to seconds.
+        let age_max = handle.age() + Duration::from_secs(1);
+        let changed_at = self.consensus.leader_changed_at();
+        handle.reader.is_none() && changed_at.is_none_or(|at| at.elapsed() < age_max)
     }
 
     /// Enforces the limits that must interrupt a running statement, or that apply to readers.

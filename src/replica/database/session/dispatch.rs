@@ -280,16 +280,24 @@ impl Runner {
             .await?
         };
         if matches!(reply, SessionReply::Stale) && attempts.into_inner() > 1 {
-            return Ok((
-                SessionReply::Failed(lost("a reply from the leader was lost")),
-                None,
-            ));
+            return Ok((self.overtaken(), None));
         }
         let sequence = handle.sequence + u64::from(!self.is_fetching);
         Ok((
             reply,
             Some(TransactionHandle::new(handle.id, handle.reader, sequence)),
         ))
+    }
+
+    /// The reply if a repeated attempt finds that the transaction has moved on. The request that
+    /// moved it may be the original of this one, and may still commit.
+    pub(super) fn overtaken(&self) -> SessionReply {
+        let reason = "a reply from the leader was lost";
+        SessionReply::Failed(if self.may_commit {
+            self.step_error(&RequestError::Unknown(reason.to_owned()))
+        } else {
+            lost(reason)
+        })
     }
 
     /// How long another node may take for a segment of a transaction. That node enforces limits.

@@ -35,7 +35,7 @@ use sql::{
     Boundary, CommitTag, ErrorCode, Execution, Fallback, History, Locking, Plan, Progress,
     RandomSecret, Replay, ReplayMode, Segment, Step, StepAction, StepError, StepOutcome, Stop,
 };
-use store::transaction::{ended_earlier, expired, lost};
+use store::transaction::{ended_earlier, expired};
 use wal::ClusterVersion;
 
 impl Runner {
@@ -264,9 +264,7 @@ impl Runner {
             };
             let sent = replica.send_session(route, work, timeout, self.owner.caller.clone());
             let reply = match sent.await? {
-                SessionReply::Stale if is_retry => {
-                    SessionReply::Failed(lost("a reply from the leader was lost"))
-                }
+                SessionReply::Stale if is_retry => self.overtaken(),
                 reply => reply,
             };
             let handle = || TransactionHandle::new(open.handle.id, None, next_sequence);

@@ -109,6 +109,56 @@ fn deposed_leader_does_not_deny_the_commit_of_its_successor() {
     });
 }
 
+/// The old leader leads again, and still knows the duplicate, but no longer the commit.
+#[test]
+fn duplicate_does_not_deny_a_forgotten_commit() {
+    simulated(|| {
+        let (cluster, old) = start(no_idle_timeout);
+        let mut client = Connection::begin(&cluster, old, "BEGIN");
+        client
+            .clone()
+            .must(&cluster, old, "INSERT INTO t VALUES(1)");
+        let [new, _] = others(old);
+        cluster.cut_off(old);
+        sleep(Duration::from_secs(3));
+        client.must(&cluster, new, "INSERT INTO t VALUES(1)");
+        client.clone().must(&cluster, new, "COMMIT");
+        cluster.heal();
+        for _ in 0..2 {
+            sleep(Duration::from_secs(61));
+            Connection::writing(&cluster, new, 2).must(&cluster, new, "COMMIT");
+        }
+        let name = cluster.status(old).name;
+        let transfer = cluster.at(new, |node| async move {
+            let admin = node.admin();
+            admin.step_down(Some(name), true, WAIT_TIMEOUT, None).await
+        });
+        cluster.join(transfer).unwrap();
+        let resent = client.run(&cluster, old, "COMMIT");
+        assert_eq!(resent, Err(ErrorCode::OutcomeUnknown));
+        assert_rows(&cluster, &[1, 2, 2]);
+    });
+}
+
+/// A node that had to send a COMMIT twice finds that the transaction has moved on. The request that
+/// moved it may be the client's original, which is about to commit.
+#[test]
+fn overtaken_commit_is_not_reported_as_rolled_back() {
+    simulated(|| {
+        let (cluster, leader) = start(no_idle_timeout);
+        let [follower, _] = others(leader);
+        let mut client = Connection::writing(&cluster, follower, 1);
+        let mut original = client.clone();
+        original.must(&cluster, leader, "INSERT INTO t VALUES(2)");
+        cluster.cut_off(follower);
+        let resent = client.send(&cluster, follower, "COMMIT");
+        sleep(Duration::from_secs(3));
+        cluster.heal();
+        let resent = client.receive(&cluster, resent);
+        assert_eq!(resent, Err(ErrorCode::OutcomeUnknown));
+    });
+}
+
 #[test]
 fn leadership_transfer_lets_holder_finish() {
     simulated(|| {
