@@ -326,12 +326,13 @@ fn missing_or_corrupt(file: &str) -> String {
 fn restore_directories(dir: &Path) -> Result<bool, Error> {
     let mut missing = vec![dir.join("log"), dir.join(reply_cache::DIRECTORY)];
     missing.retain(|path| matches!(path.try_exists(), Ok(false)));
+    let directory = pages::Directory::new(dir);
     for path in &missing {
         let mut builder = std::fs::DirBuilder::new();
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
         let created = builder.recursive(true).create(path).and_then(|()| {
-            let sync = |parent| std::fs::File::open(path.join(parent))?.sync_all();
-            ["..", "../.."].into_iter().try_for_each(sync)
+            directory.sync()?;
+            std::fs::File::open(dir.join(".."))?.sync_all()
         });
         created.map_err(Error::io(format!("create {}", path.display())))?;
     }
