@@ -41,8 +41,8 @@ pub(crate) async fn persist_members(
             match blocking(move || MemberList::save(&dir, &list)).await {
                 Ok(()) => known = Some(config),
                 Err(error) => {
-                    // A failed directory sync can lose other new directory entries too, and the
-                    // next sync would still report success to its callers. So the replica fails.
+                    // A failed directory sync can lose other new directory entries too, so the
+                    // replica fails and recovers.
                     health.fail(format!("failed to write the members file: {error}"));
                     return;
                 }
