@@ -103,6 +103,12 @@ pub enum Bug {
     ConflictNotStored,
     /// A concurrent transaction runs although the reply cache may have forgotten its commit.
     ExpiredTransactionRuns,
+    /// A write that fails in a way that SQLite has not foreseen keeps the rows that it has changed.
+    FailedWriteKept,
+    /// A write runs again with other limits although its first attempt has changed rows.
+    RetryNotUndone,
+    /// The writer keeps a parsed schema that was never committed.
+    UncommittedSchemaKept,
     /// A rollback to a savepoint keeps the row changes that were captured since the savepoint.
     RolledBackRowsPublished,
     /// The change feed delivers the row changes of a delta that the fence rejected.
@@ -149,7 +155,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 60] = [
+    pub const ALL: [Self; 63] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -189,6 +195,9 @@ impl Bug {
         Self::RowCountNotCompared,
         Self::ConflictNotStored,
         Self::ExpiredTransactionRuns,
+        Self::FailedWriteKept,
+        Self::RetryNotUndone,
+        Self::UncommittedSchemaKept,
         Self::RolledBackRowsPublished,
         Self::RejectedRowsDelivered,
         Self::FeedGapIgnored,
@@ -259,6 +268,9 @@ impl Bug {
             Self::RowCountNotCompared => ("cluster", "changed_results_are_conflicts"),
             Self::ConflictNotStored => ("cluster", "conflict_is_final"),
             Self::ExpiredTransactionRuns => ("cluster", "forgotten_commit_never_runs_again"),
+            Self::FailedWriteKept => ("layers", "failed_write_is_undone_like_in_sqlite"),
+            Self::RetryNotUndone => ("layers", "write_with_long_pattern_applies_once"),
+            Self::UncommittedSchemaKept => ("layers", "schema_that_was_not_committed"),
             Self::RolledBackRowsPublished => ("cluster", "rolled_back_rows_are_not_delivered"),
             Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),
             Self::FeedGapIgnored => ("cluster", "purged_position_is_gone"),

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use pages::{HeapAccount, Tenant};
 use parking_lot::{Mutex, MutexGuard};
-use rusqlite::ffi;
+use rusqlite::{Connection, ffi};
 
 use super::action::Action;
 use super::cancellation::CancelToken;
@@ -295,6 +295,19 @@ impl Guard {
     /// Sets or clears the session whose change counts the next statements see.
     pub(crate) fn set_session_changes(&self, changes: Option<SessionChanges>) {
         *self.session_changes.lock() = changes;
+    }
+
+    /// Leaves the rows that the running statement has changed so far out of its session's counts.
+    pub(crate) fn restart_session_changes(&self, connection: &Connection) {
+        if let Some(changes) = &mut *self.session_changes.lock() {
+            changes.restart(connection);
+        }
+    }
+
+    /// The number of rows that the last statement of the session has changed, also in triggers.
+    pub(crate) fn session_rows_changed(&self, connection: &Connection) -> i64 {
+        let changes = *self.session_changes.lock();
+        changes.map_or(0, |changes| changes.rows_changed(connection))
     }
 
     /// Returns the change counts that the running statement sees, given the connection's.

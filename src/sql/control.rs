@@ -27,6 +27,21 @@ pub(crate) struct Control {
     read_schema: Prepared,
     /// Follows the transactions and savepoints below.
     pub(crate) schema_log: SchemaLog,
+    pub(crate) parsed_schema: ParsedSchema,
+}
+
+/// How the schema and the statistics in the connection's memory relate to those of the database.
+///
+/// SQLite compares only the schema cookie, which does not identify a schema: after a change that
+/// was undone, another node can commit a different one with the same cookie.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum ParsedSchema {
+    /// They have been committed.
+    Committed,
+    /// They have changes of a transaction that has not committed.
+    Uncommitted,
+    /// They must be discarded even if that transaction commits.
+    Suspect,
 }
 
 impl Control {
@@ -51,6 +66,7 @@ impl Control {
             rollback_to: prepare(c"ROLLBACK TO wallaby")?,
             read_schema: prepare(c"SELECT 0 FROM sqlite_schema LIMIT 0")?,
             schema_log: SchemaLog::default(),
+            parsed_schema: ParsedSchema::Committed,
         })
     }
 
@@ -59,6 +75,15 @@ impl Control {
     pub(crate) fn refresh_schema(&mut self) -> Result<(), Failure> {
         let guard = &self.guard;
         guard.reading_schema(|| run(guard, &mut self.read_schema))
+    }
+
+    /// Makes the next statement load the schema, and reopen the virtual tables.
+    pub(crate) fn discard_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if !connection.is_autocommit() {
+            self.sync_virtual_tables()?;
+        }
+        self.guard.set_mode(Mode::Server);
+        Ok(connection.execute_batch("PRAGMA writable_schema=RESET")?)
     }
 
     /// Makes the next statement load the schema. A write transaction must be open.
@@ -100,6 +125,9 @@ impl Control {
         if !matches!(&result, Err(failure) if failure.code != ffi::SQLITE_IOERR_FSYNC) {
             self.schema_log.commit();
         }
+        if result.is_ok() && self.parsed_schema == ParsedSchema::Uncommitted {
+            self.parsed_schema = ParsedSchema::Committed;
+        }
         result
     }
 
@@ -119,44 +147,62 @@ impl Control {
         run(&self.guard, &mut self.rollback)
     }
 
-    /// Opens a savepoint. Savepoints nest, and the methods below act on the innermost one.
+    /// Opens a savepoint. Savepoints nest, and the methods below act on the innermost one. If any
+    /// of them fails, the whole transaction is rolled back, because its content is unknown.
     pub(crate) fn open_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.savepoint).inspect(|()| self.schema_log.open())
+        run(&self.guard, &mut self.savepoint).inspect_err(|_| self.abort())?;
+        self.schema_log.open();
+        Ok(())
     }
 
     /// Releases the innermost savepoint and keeps its changes.
     pub(crate) fn release_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.release).inspect(|()| self.schema_log.release())
+        run(&self.guard, &mut self.release).inspect_err(|_| self.abort())?;
+        self.schema_log.release();
+        Ok(())
     }
 
-    /// Makes SQLite tell new virtual tables about a later rollback to a savepoint, which it does
-    /// only for those that have seen a savepoint open. FTS5 would otherwise keep its pending terms,
-    /// and fail the COMMIT by writing them to tables that no longer exist.
-    pub(crate) fn enlist_virtual_tables(&mut self) -> Result<(), Failure> {
+    /// Opens and releases a savepoint. Virtual tables then write what they hold in memory, and
+    /// close their handles. SQLite also tells new ones about a later rollback to a savepoint,
+    /// without which FTS5 would fail the COMMIT by writing terms to tables that no longer exist.
+    pub(crate) fn sync_virtual_tables(&mut self) -> Result<(), Failure> {
         self.open_savepoint()?;
         self.release_savepoint()
     }
 
     /// Rolls back to the innermost savepoint, which stays open.
-    pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
-        run(&self.guard, &mut self.rollback_to).inspect(|()| self.schema_log.roll_back_level())
-    }
-
-    /// Rolls back to the innermost savepoint and releases it.
     ///
     /// # Errors
     ///
-    /// SQLite holds all pages that it restores in memory, and rolls back the whole transaction if
-    /// they do not fit. That needs no memory.
-    pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
-        let guard = Arc::clone(&self.guard);
-        let undone = guard.heap.charge(|| self.rollback_to_savepoint());
-        let _exempt = HeapLimitExemption::new();
-        if undone.is_err() {
-            // Fails if SQLite has rolled back by itself.
-            let _ = self.rollback();
+    /// SQLite holds all pages that it restores in memory, and they do not fit.
+    pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
+        if self.parsed_schema == ParsedSchema::Uncommitted {
+            self.parsed_schema = ParsedSchema::Suspect;
         }
-        undone.and_then(|()| self.release_savepoint())
+        let guard = &self.guard;
+        let undone = guard.heap.charge(|| run(guard, &mut self.rollback_to));
+        undone.inspect_err(|_| self.abort())?;
+        self.schema_log.roll_back_level();
+        Ok(())
+    }
+
+    /// Rolls back to the innermost savepoint, for another attempt with other limits. Those limits
+    /// might not let SQLite load a schema that the rollback has discarded.
+    pub(crate) fn restart_savepoint(&mut self) -> Result<(), Failure> {
+        self.rollback_to_savepoint()?;
+        self.refresh_schema()
+    }
+
+    /// Rolls back to the innermost savepoint and releases it.
+    pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
+        self.rollback_to_savepoint()?;
+        let _exempt = HeapLimitExemption::new();
+        self.release_savepoint()
+    }
+
+    fn abort(&mut self) {
+        // Fails if SQLite has rolled back by itself.
+        let _ = self.rollback();
     }
 }
 

@@ -83,6 +83,11 @@ impl SessionChanges {
         }
     }
 
+    /// Call this when the statement starts over.
+    pub(crate) fn restart(&mut self, connection: &Connection) {
+        self.connection_total = total_changes(connection);
+    }
+
     /// Returns the session's counts, given the connection's. Once a trigger has changed rows, the
     /// connection's last count belongs to the session too.
     pub(crate) fn translate(self, connection: Changes) -> Changes {

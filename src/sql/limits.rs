@@ -4,7 +4,7 @@ use rusqlite::Connection;
 use rusqlite::limits::Limit;
 
 use super::failure::Failure;
-use super::patterns;
+use super::patterns::Lengths;
 
 /// Resource limits for client SQL. The defaults suit a server with a few GiB of memory.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -63,7 +63,7 @@ impl Limits {
     /// Applies all limits to a connection that serves clients.
     pub(crate) fn set_all(&self, connection: &Connection) -> Result<(), Failure> {
         self.set(connection)?;
-        patterns::prefer_long_values(connection, self)
+        Lengths::standard(self).set(connection)
     }
 
     /// Applies the limits that SQLite enforces itself. `SQLITE_LIMIT_ATTACHED` is unchanged,

@@ -11,6 +11,13 @@ use super::values::Parameter;
 /// The prefixes of a named parameter in SQL. Clients send names without a prefix.
 const PREFIXES: [char; 3] = [':', '$', '@'];
 
+/// Removes the first `count` positions from the parameters of a text. Named parameters remain.
+pub(crate) fn skip(parameters: &mut Vec<Parameter>, count: usize) {
+    let rest = parameters.split_off(count.min(parameters.len()));
+    let skipped = std::mem::replace(parameters, rest).into_iter();
+    parameters.extend(skipped.filter(|parameter| parameter.name.is_some()));
+}
+
 /// Binds the parameters of one statement of a text. `first` is the number of parameters that the
 /// preceding statements consumed. Each statement consumes as many as its highest parameter index,
 /// left to right. Named parameters bind by name, regardless of their position in the list.

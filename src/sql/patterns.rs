@@ -5,92 +5,120 @@
 //! LIKE and GLOB cannot be replaced, because SQLite would stop using indexes for them. SQLite's own
 //! limits bound them instead: by default, a connection allows long values and short patterns. A
 //! statement that fails on a longer pattern is retried with a higher pattern limit and a lower
-//! value limit.
+//! value limit. One that only copies values takes linear time, and may have longer ones.
+//!
+//! A failed attempt of a write may have changed rows. The caller must undo it before the next one.
 
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
 
 use super::failure::Failure;
 use super::limits::Limits;
+use super::tokens;
 
-/// Sets the default limits: full-length values and short patterns.
-pub(crate) fn prefer_long_values(connection: &Connection, limits: &Limits) -> Result<(), Failure> {
-    set(connection, limits.value_bytes_max, short(limits))
+/// The limits for one attempt to run a statement.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Lengths {
+    value_bytes: i32,
+    pattern_bytes: i32,
 }
 
-/// Returns whether a statement failed on a pattern that [`with_longer_patterns`] may allow. SQLite
-/// has no result code for this error.
-pub(crate) fn is_too_long(failure: &Failure) -> bool {
-    failure.message == "LIKE or GLOB pattern too complex"
-}
-
-/// Retries a statement, doubling the pattern limit until its patterns fit. A failed attempt changes
-/// nothing. `blob_bytes` is the size of the statement's longest BLOB literal.
-pub(crate) fn with_longer_patterns<T>(
-    connection: &Connection,
-    limits: &Limits,
-    blob_bytes: i32,
-    mut run: impl FnMut() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let mut pattern = short(limits);
-    loop {
-        pattern = pattern.saturating_mul(2).min(limits.pattern_bytes_max);
-        let value = limits.value_bytes_max.min(complementary_limit(pattern));
-        set(connection, value, pattern)?;
-        // SQLite silently reads a BLOB literal above the value limit as NULL.
-        let done = if blob_bytes > value {
-            Err(Failure::new(ffi::SQLITE_TOOBIG, "string or blob too big"))
-        } else {
-            run()
-        };
-        if pattern < limits.pattern_bytes_max && done.as_ref().is_err_and(is_too_long) {
-            continue;
+impl Lengths {
+    /// Full-length values and short patterns, which a connection has between statements.
+    pub(crate) fn standard(limits: &Limits) -> Self {
+        let pattern_bytes = complementary_limit(limits.value_bytes_max);
+        Self {
+            value_bytes: limits.value_bytes_max,
+            pattern_bytes: pattern_bytes.min(limits.pattern_bytes_max),
         }
-        prefer_long_values(connection, limits)?;
-        return done.map_err(|failure| match failure.code & 0xff {
-            ffi::SQLITE_TOOBIG if value < limits.value_bytes_max => {
-                let message = format!(
-                    "LIKE or GLOB would take too long: use a pattern of at most {} bytes, \
-                     or no value of more than {value} bytes in the same statement",
-                    pattern / 2
-                );
-                Failure::new(failure.code, message)
-            }
-            _ => failure,
-        });
+    }
+
+    /// Values as long as a result, for a statement that calls no function.
+    pub(crate) fn for_copying(limits: &Limits) -> Self {
+        let longest = i32::try_from(limits.result_bytes_max).unwrap_or(i32::MAX);
+        Self {
+            value_bytes: longest.min(VALUE_BYTES_MAX).max(limits.value_bytes_max),
+            ..Self::standard(limits)
+        }
+    }
+
+    /// Like [`Self::for_copying`], where a definition in the schema may have a pattern.
+    pub(crate) fn without_patterns(limits: &Limits) -> Self {
+        Self {
+            pattern_bytes: 0,
+            ..Self::for_copying(limits)
+        }
+    }
+
+    /// Returns the limits for the next attempt of `sql`, after the one with these limits has
+    /// failed, or else the error to report.
+    pub(crate) fn after(
+        self,
+        limits: &Limits,
+        failure: Failure,
+        sql: &str,
+        calls_functions: impl FnOnce() -> bool,
+    ) -> Result<Self, Failure> {
+        let standard = Self::standard(limits);
+        let may_double = standard.pattern_bytes..limits.pattern_bytes_max;
+        if is_pattern_too_long(&failure) && may_double.contains(&self.pattern_bytes) {
+            let pattern_bytes = self.pattern_bytes.saturating_mul(2).min(may_double.end);
+            let next = Self {
+                value_bytes: complementary_limit(pattern_bytes).min(standard.value_bytes),
+                pattern_bytes,
+            };
+            // SQLite silently reads a BLOB literal above the value limit as NULL.
+            let fits = tokens::longest_blob_literal(sql) <= next.value_bytes;
+            fits.then_some(next).ok_or_else(|| next.too_slow())
+        } else if failure.code != ffi::SQLITE_TOOBIG {
+            Err(failure)
+        } else if self.value_bytes < standard.value_bytes {
+            Err(self.too_slow())
+        } else if self == standard && !calls_functions() {
+            Ok(Self::without_patterns(limits))
+        } else {
+            Err(failure)
+        }
+    }
+
+    fn too_slow(self) -> Failure {
+        let message = format!(
+            "LIKE or GLOB would take too long: use a pattern of at most {} bytes, \
+             or no value of more than {} bytes in the same statement",
+            self.pattern_bytes / 2,
+            self.value_bytes
+        );
+        Failure::new(ffi::SQLITE_TOOBIG, message)
+    }
+
+    /// Calls `run` under these limits, and then restores the standard ones.
+    pub(crate) fn apply<T>(
+        self,
+        connection: &Connection,
+        limits: &Limits,
+        run: impl FnOnce() -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let standard = Self::standard(limits);
+        if self == standard {
+            return run();
+        }
+        self.set(connection)?;
+        let result = run();
+        standard.set(connection)?;
+        result
+    }
+
+    /// Gives the connection these limits.
+    pub(crate) fn set(self, connection: &Connection) -> Result<(), Failure> {
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, self.value_bytes)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, self.pattern_bytes)?;
+        Ok(())
     }
 }
 
-/// Returns whether a statement failed on a value that [`with_longer_values`] may allow.
-pub(crate) fn is_value_too_big(failure: &Failure) -> bool {
-    failure.message == "string or blob too big"
-}
-
-/// Runs a statement that calls no function, with the value limit raised to the result limit. Such a
-/// statement only copies values, which takes linear time.
-pub(crate) fn with_longer_values<T>(
-    connection: &Connection,
-    limits: &Limits,
-    run: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let longest = i32::try_from(limits.result_bytes_max).unwrap_or(VALUE_BYTES_MAX);
-    set(connection, longest.min(VALUE_BYTES_MAX), 0)?;
-    let done = run();
-    prefer_long_values(connection, limits)?;
-    done
-}
-
-/// The pattern limit that goes with the full value limit.
-fn short(limits: &Limits) -> i32 {
-    limits
-        .pattern_bytes_max
-        .min(complementary_limit(limits.value_bytes_max))
-}
-
-fn set(connection: &Connection, value: i32, pattern: i32) -> Result<(), Failure> {
-    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value)?;
-    connection.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, pattern)?;
-    Ok(())
+/// SQLite has no result code for this error.
+pub(crate) fn is_pattern_too_long(failure: &Failure) -> bool {
+    failure.is_sql_error() && failure.message == "LIKE or GLOB pattern too complex"
 }
 
 /// The pattern limit for a value limit of `bytes`, or vice versa.

@@ -107,7 +107,7 @@ impl Script {
             if !statement.parameters.is_empty() {
                 splitter.refund();
             }
-            let changes_rows = matches!(keyword, Keyword::Change | Keyword::With);
+            let changes_rows = keyword.may_change_rows();
             summary.enforces_foreign_keys |=
                 foreign_keys && (changes_rows || keyword == Keyword::Define);
             in_transaction = if foreign_keys && changes_rows {

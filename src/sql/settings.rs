@@ -36,6 +36,13 @@ pub(crate) struct Settings {
     secure_delete: u8,
 }
 
+/// The pragmas that a request of rqlite's API has set for itself.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RequestPragmas {
+    flags: Flags,
+    foreign_keys: bool,
+}
+
 impl Settings {
     /// Creates the settings for a connection that does not enforce foreign keys yet.
     pub(crate) fn new(guard: &Arc<Guard>, foreign_keys: &Arc<AtomicBool>) -> Self {
@@ -145,6 +152,24 @@ impl Settings {
     /// Lets the current request's `PRAGMA foreign_keys` outlive it. Reads and loads never do this.
     pub(crate) fn persist_foreign_keys(&mut self) {
         self.foreign_keys_pending = self.foreign_keys_requested.or(self.foreign_keys_pending);
+    }
+
+    /// The pragmas of the current request.
+    pub(crate) fn request_pragmas(&self) -> RequestPragmas {
+        RequestPragmas {
+            flags: self.guard.flags().changed,
+            foreign_keys: self.foreign_keys,
+        }
+    }
+
+    /// Gives the connection the pragmas of a request that continues after a VACUUM.
+    pub(crate) fn resume(
+        &mut self,
+        connection: &Connection,
+        pragmas: RequestPragmas,
+    ) -> Result<(), Failure> {
+        self.enforce_foreign_keys(connection, pragmas.foreign_keys)?;
+        self.set_flags(connection, pragmas.flags, false)
     }
 
     /// Resets all settings that the current request changed.

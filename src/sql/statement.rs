@@ -3,6 +3,7 @@
 //! A *text* is the SQL of one [`Statement`], and can contain several SQL statements.
 
 mod alteration;
+mod atomicity;
 mod capture;
 pub(crate) mod inspection;
 pub(crate) mod protection;
@@ -25,22 +26,19 @@ use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
 use super::changes::tracker::Tracker;
 use super::client_transaction::ClientTransaction;
-use super::control::Control;
+use super::control::{Control, ParsedSchema};
 use super::counters::{ChangeCounters, CounterTracker};
 use super::denial::Denial;
-use super::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, RESULT_TOO_LARGE, explain_full};
-use super::functions;
+use super::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, explain_full};
 use super::limits::Limits;
 use super::linear;
-use super::parameters;
-use super::patterns;
 use super::pragmas;
 use super::raw::{self, Prepared};
-use super::result_rows::{self, RowFormat};
+use super::result_rows::RowFormat;
 use super::result_space::ResultSpace;
 use super::session::control::BeginMode;
 use super::settings::Settings;
-use super::statement_cache::StatementCache;
+use super::statement_cache::{Entry, StatementCache};
 use super::statistics::meter::{Meter, Running};
 use super::tokens::{self, Keyword};
 use super::vacuum;
@@ -70,10 +68,21 @@ pub(crate) struct Scope {
     pub(crate) has_only_assignments: bool,
     /// Whether an unknown name in double quotes is an error, and not a string.
     pub(crate) has_strict_quotes: bool,
+    /// Whether a VACUUM outside a transaction of the client stops the text: see [`TextPosition`].
+    pub(crate) stops_at_vacuum: bool,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,
     /// How rows are returned. The text of a session must be exactly one statement.
     pub(crate) rows: RowFormat,
+}
+
+/// The start of a VACUUM within its text. The writer must commit before that statement can run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TextPosition {
+    /// The offset in bytes.
+    pub(crate) offset: usize,
+    /// The number of parameters consumed by the preceding statements.
+    pub(crate) first_parameter: usize,
 }
 
 /// Executes client SQL on one connection. Must be dropped before the connection.
@@ -112,6 +121,11 @@ pub(crate) struct Executor {
     /// aborts the transaction, because outside a batch they would already have been committed.
     /// `None` if a transaction opened by an earlier text stayed open throughout.
     pub(crate) statements_kept: Option<usize>,
+    /// Where the last text has stopped, if at a VACUUM.
+    pub(crate) stopped_at: Option<TextPosition>,
+    /// Whether the next write may do without a savepoint, because a rollback of the whole
+    /// transaction would lose little work.
+    pub(crate) may_abort: bool,
 }
 
 /// One statement of a text.
@@ -120,14 +134,13 @@ struct SubStatement {
     keyword: Keyword,
     /// Only the result of the last statement is reported.
     is_last: bool,
-    /// Whether this is the only statement of the text.
-    is_alone: bool,
     /// The number of parameters consumed by the preceding statements.
     first_parameter: usize,
     /// Whether a transaction of the client encloses the statement.
     is_protected: bool,
     /// Whether the statement came from the statement cache.
     is_cached: bool,
+    calls_functions: bool,
     compares_polygons: bool,
 }
 
@@ -165,18 +178,28 @@ impl Executor {
             in_batch: false,
             was_read: false,
             statements_kept: None,
+            stopped_at: None,
+            may_abort: false,
         })
     }
 
     /// Frees the parsed schema and all caches. No transaction may be open.
     pub(crate) fn shrink(&mut self, connection: &Connection) -> Result<(), Failure> {
+        raw::release_page_cache(connection);
+        let discarded = self.forget_schema(connection);
+        self.guard.heap.mark_released();
+        discarded
+    }
+
+    /// Discards the parsed schema and all that was derived from it. No transaction may be open.
+    fn forget_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
         let _exempt = HeapLimitExemption::new();
         self.cache.clear();
-        self.guard.set_mode(Mode::Server);
-        raw::release_page_cache(connection);
-        let reset = connection.execute_batch("PRAGMA writable_schema=RESET");
-        self.guard.heap.mark_released();
-        Ok(reset?)
+        self.protection.forget();
+        self.tracker.forget_schema();
+        self.control.discard_schema(connection)?;
+        self.control.parsed_schema = ParsedSchema::Committed;
+        Ok(())
     }
 
     /// Returns the storage for the results of a new request.
@@ -254,13 +277,10 @@ impl Executor {
         self.statements_kept = (!is_open).then_some(0);
         self.transaction.begin_text();
         self.meter.running = Running::default();
-        // VACUUM repeats the definitions in the schema, which may have such strings.
-        let is_strict = scope.has_strict_quotes
-            && !tokens::statements(&statement.sql)
-                .all(|sql| tokens::keyword(sql) == Keyword::Vacuum);
+        self.stopped_at = None;
         let result = self
             .settings
-            .set_strict_quotes(connection, is_strict)
+            .set_strict_quotes(connection, scope.has_strict_quotes)
             .and_then(|()| {
                 linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
             })
@@ -284,7 +304,7 @@ impl Executor {
         };
         let elapsed = start.elapsed();
         // A text that is skipped was counted when it aborted the batch.
-        if scope.statements_max == usize::MAX {
+        if scope.statements_max == usize::MAX && self.stopped_at.is_none() {
             self.meter
                 .finish(&statement.sql, elapsed, failure.is_some());
         }
@@ -348,31 +368,30 @@ impl Executor {
             self.update_protection(connection)?;
         }
         let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
-        let result = if let Some((sql, (keyword, mut prepared, shape))) = cached.flatten() {
-            let shape = self.meter.reuse(&sql, shape);
+        let result = if let Some((sql, mut entry)) = cached.flatten() {
+            entry.shape = self.meter.reuse(&sql, entry.shape);
             let single = SubStatement {
-                keyword,
+                keyword: entry.keyword,
                 is_last: true,
-                is_alone: true,
                 first_parameter: 0,
                 is_protected: scope.is_transaction || self.has_open_transaction(),
                 is_cached: true,
+                calls_functions: entry.calls_functions,
                 compares_polygons: false,
             };
-            let result =
-                self.run_metered(connection, &mut prepared, single, (statement, scope), space);
-            if prepared.is_suspended() {
-                self.suspended = Some(prepared);
+            let text = (statement, scope);
+            let result = self.run_metered(connection, &mut entry.prepared, single, text, space);
+            if entry.prepared.is_suspended() {
+                self.suspended = Some(entry.prepared);
             } else {
-                self.cache.put(sql, (keyword, prepared, shape));
+                self.cache.put(sql, entry);
             }
             result
         } else {
             self.guard.columns.lock().clear();
             self.run_each(connection, statement, scope, space)
         };
-        if let Err(failure) = &result {
-            self.abort_if_not_undone(connection, failure, scope)?;
+        if result.is_err() {
             if self.is_aborted(connection) {
                 self.undone = Some(self.counters.current());
             }
@@ -402,6 +421,13 @@ impl Executor {
         let mut count = 0;
         while offset < sql.len() && count < scope.statements_max {
             let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
+            if keyword == Keyword::Vacuum && scope.stops_at_vacuum && !self.has_open_transaction() {
+                self.stopped_at = Some(TextPosition {
+                    offset,
+                    first_parameter,
+                });
+                break;
+            }
             if let Some(alter) = alter_column(keyword, sql, offset) {
                 offset += alter.sql.len();
                 let is_last = tokens::is_blank(&sql[offset..]);
@@ -415,6 +441,7 @@ impl Executor {
             }
             let mode = prepare_mode(keyword, scope.kind);
             let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
+            let calls_functions = self.guard.calls_functions();
             let compares_polygons = self.guard.compares_polygons();
             let begin = offset;
             offset = end.max(begin + 1);
@@ -436,10 +463,10 @@ impl Executor {
             let single = SubStatement {
                 keyword,
                 is_last,
-                is_alone: begin == 0 && is_last,
                 first_parameter,
                 is_protected: scope.is_transaction || self.has_open_transaction(),
                 is_cached: false,
+                calls_functions,
                 compares_polygons,
             };
             first_parameter += prepared.parameter_count();
@@ -451,16 +478,30 @@ impl Executor {
             if keyword == Keyword::Pragma {
                 vacuum::check_auto_vacuum(connection, &prepared.sql())?;
             }
-            let is_reusable =
-                !compares_polygons && self.default_limits.is_none() && !prepared.is_explain();
             if prepared.is_suspended() {
                 self.suspended = Some(prepared);
-            } else if single.is_alone && keyword.is_cacheable() && is_reusable {
-                let shape = self.meter.running.shape.clone();
-                self.cache.put(sql.to_owned(), (keyword, prepared, shape));
+            } else if begin == 0 && is_last {
+                self.remember(sql, prepared, single);
             }
         }
         Ok(output)
+    }
+
+    /// Caches the only statement of a text, unless it must be compiled each time.
+    fn remember(&mut self, sql: &str, prepared: Prepared, single: SubStatement) {
+        let is_reusable = single.keyword.is_cacheable()
+            && !single.compares_polygons
+            && self.default_limits.is_none()
+            && !prepared.is_explain();
+        if is_reusable {
+            let entry = Entry {
+                keyword: single.keyword,
+                prepared,
+                shape: self.meter.running.shape.clone(),
+                calls_functions: single.calls_functions,
+            };
+            self.cache.put(sql.to_owned(), entry);
+        }
     }
 
     /// As in SQLite, a setting takes effect when its pragma is compiled.
@@ -488,7 +529,16 @@ impl Executor {
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let result = self.run_tracked(connection, prepared, single, text, space);
-        let is_change = matches!(single.keyword, Keyword::Change | Keyword::With) && !self.was_read;
+        if single.keyword.is_definition()
+            || self.guard.has_changed_statistics.load(Ordering::Relaxed)
+        {
+            let state = match result {
+                Ok(_) => ParsedSchema::Uncommitted,
+                Err(_) => ParsedSchema::Suspect,
+            };
+            self.control.parsed_schema = self.control.parsed_schema.max(state);
+        }
+        let is_change = single.keyword.may_change_rows() && !self.was_read;
         let changed = is_change.then(|| self.counters.current().rows_affected);
         self.meter
             .count(prepared.take_scan_steps(), result.as_ref().ok(), changed);
@@ -585,64 +635,15 @@ impl Executor {
         self.admit(prepared)?;
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = self.row_format(prepared, single, scope, is_read);
-        bind(prepared, single, (statement, scope))?;
-        // A single statement is atomic without a savepoint, with two exceptions: it can leave a
-        // deferred foreign key violated, and its changes persist if its rows are read only partly.
-        let checks_foreign_keys = self.settings.foreign_keys && !single.is_protected;
-        let needs_savepoint = !is_read
-            && !connection.is_autocommit()
-            && (checks_foreign_keys || (rows != RowFormat::Discarded && !scope.is_transaction));
-        let before = self.counters.current();
-        if needs_savepoint {
-            self.control.open_savepoint()?;
-        }
-        self.guard.set_running(run_mode(single.keyword, scope.kind));
-        let run = |prepared: &mut Prepared, rows: RowFormat, space: &mut ResultSpace| {
-            self.counters.publish(connection);
-            let mut run = || result_rows::run(prepared, rows, space);
-            let result = if single.compares_polygons {
-                functions::with_polygons(connection, run)
-            } else {
-                run()
-            };
-            if result.is_err() || !prepared.is_suspended() {
-                prepared.reset();
-            }
-            result
-        };
-        let bytes_before = space.bytes_left;
-        let mut result = run(prepared, rows, space);
-        let mut again = || {
-            space.bytes_left = bytes_before;
-            self.guard.set_running(run_mode(single.keyword, scope.kind));
-            bind(prepared, single, (statement, scope))?;
-            // Later pages would not run under the adjusted limits.
-            run(prepared, rows.unpaged(), space)
-        };
-        if result.as_ref().is_err_and(patterns::is_too_long) {
-            let blob_bytes = tokens::longest_blob_literal(&statement.sql);
-            result = patterns::with_longer_patterns(connection, &self.limits, blob_bytes, again);
-        } else if result.as_ref().is_err_and(patterns::is_value_too_big)
-            && single.is_alone
-            && self.compiles(connection, (statement, scope), single.keyword)
-            && !self.guard.calls_functions()
-        {
-            result = patterns::with_longer_values(connection, &self.limits, &mut again);
-            self.schema_check.has_used_longer_values = true;
-        }
-        let has_run = result.is_ok()
-            || !single.is_cached
-            || self.compiles(connection, (statement, scope), single.keyword);
-        self.guard.set_mode(Mode::Server);
-        if !is_read && has_run && single.keyword.sets_counters() {
-            self.counters.record(connection);
-        }
-        let result = if needs_savepoint && !connection.is_autocommit() {
-            self.close_savepoint(connection, before, checks_foreign_keys, result)
-        } else {
-            result
-        };
-        match result? {
+        match atomicity::run(
+            self,
+            connection,
+            prepared,
+            single,
+            (statement, scope),
+            rows,
+            space,
+        )? {
             StatementResult::Written { .. } => Ok(self.written()),
             output => Ok(output),
         }
@@ -667,47 +668,6 @@ impl Executor {
         } else {
             scope.rows.unpaged()
         }
-    }
-
-    /// Returns whether a text compiles. A cached text that no longer compiles has not run, so the
-    /// connection's counters are stale and may belong to a rolled-back statement.
-    fn compiles(
-        &self,
-        connection: &Connection,
-        (statement, scope): (&Statement, Scope),
-        keyword: Keyword,
-    ) -> bool {
-        self.guard.set_mode(prepare_mode(keyword, scope.kind));
-        let text = CString::new(statement.sql.as_str());
-        text.is_ok_and(|text| Prepared::new(connection, &text, 0).is_ok())
-    }
-
-    /// Ends the savepoint around a single statement. SQLite has already undone a failed statement
-    /// as far as required (OR FAIL keeps earlier rows), so the savepoint is rolled back only for a
-    /// deferred foreign key violation or an oversized result.
-    fn close_savepoint(
-        &mut self,
-        connection: &Connection,
-        before: ChangeCounters,
-        checks_foreign_keys: bool,
-        result: Result<StatementResult, Failure>,
-    ) -> Result<StatementResult, Failure> {
-        let is_too_large = result
-            .as_ref()
-            .is_err_and(|failure| failure.code == RESULT_TOO_LARGE);
-        let foreign_keys = if checks_foreign_keys {
-            self.settings.check_foreign_keys(connection)
-        } else {
-            Ok(())
-        };
-        if is_too_large || foreign_keys.is_err() {
-            self.control.undo_savepoint()?;
-            self.undone = Some(self.counters.current());
-            self.counters.restore(before);
-        } else {
-            self.control.release_savepoint()?;
-        }
-        foreign_keys.and(result)
     }
 
     fn written(&self) -> StatementResult {
@@ -743,19 +703,6 @@ fn run_mode(keyword: Keyword, kind: RequestKind) -> Mode {
         (_, Keyword::Vacuum) => Mode::Vacuum,
         _ => Mode::Write,
     }
-}
-
-fn bind(
-    prepared: &mut Prepared,
-    single: SubStatement,
-    (statement, scope): (&Statement, Scope),
-) -> Result<(), Failure> {
-    let bound = if scope.rows.is_session() {
-        parameters::bind_exactly(prepared, &statement.parameters)
-    } else {
-        parameters::bind(prepared, &statement.parameters, single.first_parameter)
-    };
-    bound.inspect_err(|_| prepared.reset())
 }
 
 pub(crate) fn terminate(sql: &str) -> Result<CString, Failure> {

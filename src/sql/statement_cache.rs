@@ -25,8 +25,16 @@ pub(crate) struct StatementCache {
     generation_bytes_max: usize,
 }
 
-/// A prepared statement, with its kind and its normalized text.
-pub(crate) type Entry = (Keyword, Prepared, Option<Shape>);
+/// A prepared statement, with what is known about it.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    pub(crate) keyword: Keyword,
+    pub(crate) prepared: Prepared,
+    /// The normalized text.
+    pub(crate) shape: Option<Shape>,
+    /// See [`Guard::calls_functions`](super::authorizer::Guard::calls_functions).
+    pub(crate) calls_functions: bool,
+}
 
 impl StatementCache {
     /// Creates a cache whose statements take at most `bytes_max` of memory.
@@ -54,22 +62,22 @@ impl StatementCache {
         let mut found = self.younger.remove_entry(sql);
         self.younger_bytes -= found
             .as_mut()
-            .map_or(0, |(_, entry)| entry.1.memory_bytes());
+            .map_or(0, |(_, entry)| entry.prepared.memory_bytes());
         found.or_else(|| self.older.remove_entry(sql))
     }
 
     /// Caches a statement, which must have been reset.
     pub(crate) fn put(&mut self, sql: String, mut entry: Entry) {
-        if sql.len() > TEXT_BYTES_MAX || entry.1.memory_bytes() > self.generation_bytes_max {
+        if sql.len() > TEXT_BYTES_MAX || entry.prepared.memory_bytes() > self.generation_bytes_max {
             return;
         }
         if self.younger.len() >= GENERATION_STATEMENTS_MAX
-            || self.younger_bytes + entry.1.memory_bytes() > self.generation_bytes_max
+            || self.younger_bytes + entry.prepared.memory_bytes() > self.generation_bytes_max
         {
             self.older = std::mem::take(&mut self.younger);
             self.younger_bytes = 0;
         }
-        self.younger_bytes += entry.1.memory_bytes();
+        self.younger_bytes += entry.prepared.memory_bytes();
         self.younger.insert(sql, entry);
     }
 }

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, ffi};
 
+use super::authorizer::Mode;
 use super::dump::{self, Object, Sink};
 use super::extensions::Extensions;
 use super::failure::Failure;
-use super::limits::Limits;
-use super::patterns;
+use super::patterns::Lengths;
 use super::raw::Prepared;
 use super::schema::{each_row, identifier, prepare};
-use super::tokens::longest_blob_literal;
+use super::statement::Executor;
 use super::validate::{ValidationError, from_database_error};
 
 /// Selected tables of a SQLite file that passed [`validate`](super::validate()).
@@ -57,10 +57,17 @@ impl Tables {
     /// Copies the tables with their indexes and triggers, within the open transaction of a
     /// connection that does not enforce foreign keys. Virtual tables are copied through their
     /// shadow tables.
-    pub(super) fn copy(&self, connection: &Connection, limits: Limits) -> Result<(), Failure> {
+    pub(super) fn copy(
+        &self,
+        connection: &Connection,
+        executor: &mut Executor,
+    ) -> Result<(), Failure> {
         let source = dump::open(&self.path, &self.extensions);
         let source = source.map_err(|error| Failure::new(ffi::SQLITE_IOERR, error.to_string()))?;
-        let mut target = Target { connection, limits };
+        let mut target = Target {
+            connection,
+            executor,
+        };
         let mut existing = Object::all(connection)?;
         existing.retain(|object| object.is_user_table() && self.includes(object));
         if let Some(table) = existing.first().filter(|_| !self.may_replace) {
@@ -108,7 +115,35 @@ impl Tables {
 
 struct Target<'a> {
     connection: &'a Connection,
-    limits: Limits,
+    executor: &'a mut Executor,
+}
+
+impl Target<'_> {
+    /// Calls `run` for the statement `sql`, and again for each limit that it may exceed.
+    fn attempt(
+        &mut self,
+        sql: &str,
+        calls_functions: bool,
+        mut run: impl FnMut() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let Executor {
+            control,
+            guard,
+            limits,
+            ..
+        } = &mut *self.executor;
+        let mut lengths = Lengths::standard(limits);
+        control.open_savepoint()?;
+        loop {
+            // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
+            guard.set_running(Mode::Write);
+            let Err(failure) = lengths.apply(self.connection, limits, &mut run) else {
+                return control.release_savepoint();
+            };
+            lengths = lengths.after(limits, failure, sql, || calls_functions)?;
+            control.restart_savepoint()?;
+        }
+    }
 }
 
 impl Sink for Target<'_> {
@@ -116,37 +151,23 @@ impl Sink for Target<'_> {
     const IS_LIVE: bool = true;
 
     fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
-        let run = || each_row(self.connection, sql, |_| Ok(()));
-        match run() {
-            Err(failure) if patterns::is_too_long(&failure) => {
-                let blob_bytes = longest_blob_literal(&String::from_utf8_lossy(sql));
-                patterns::with_longer_patterns(self.connection, &self.limits, blob_bytes, run)
-            }
-            result => result,
-        }
+        let connection = self.connection;
+        let run = || each_row(connection, sql, |_| Ok(()));
+        self.attempt(&String::from_utf8_lossy(sql), true, run)
     }
 
     fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
         let values = format!("{})", vec!["?"; rows.column_count()].join(","));
+        self.executor.guard.set_running(Mode::Write);
         let mut insert = prepare(self.connection, [insert, values.as_bytes()].concat())?;
         while rows.step()? {
-            let mut copy = || {
+            self.attempt("", false, || {
+                let bound = (0..rows.column_count())
+                    .try_for_each(|column| insert.bind(column + 1, &rows.value(column)));
+                let inserted = bound.and_then(|()| insert.step());
                 insert.reset();
-                for column in 0..rows.column_count() {
-                    insert.bind(column + 1, &rows.value(column))?;
-                }
-                insert.step()
-            };
-            match copy() {
-                Err(failure) if failure.code == ffi::SQLITE_TOOBIG => {
-                    patterns::with_longer_values(self.connection, &self.limits, copy)?
-                }
-                // A generated column may use a long LIKE or GLOB pattern.
-                Err(failure) if patterns::is_too_long(&failure) => {
-                    patterns::with_longer_patterns(self.connection, &self.limits, 0, copy)?
-                }
-                result => result?,
-            };
+                inserted.map(drop)
+            })?;
         }
         Ok(())
     }

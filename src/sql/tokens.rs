@@ -367,6 +367,16 @@ impl Keyword {
         )
     }
 
+    /// Whether the statement is an INSERT, UPDATE or DELETE, unless it is a query with WITH.
+    pub(crate) fn may_change_rows(self) -> bool {
+        matches!(self, Self::Change | Self::With)
+    }
+
+    /// Whether the statement may change the schema or the planner's statistics.
+    pub(crate) fn is_definition(self) -> bool {
+        matches!(self, Self::Define | Self::DefineVirtual)
+    }
+
     /// Whether the statement certainly writes.
     pub(crate) fn is_write(self) -> bool {
         matches!(
@@ -429,6 +439,15 @@ pub(crate) fn keyword(sql: &str) -> Keyword {
 pub(crate) fn has_vacuum(sql: &str) -> bool {
     mentions(sql, b"vacuum")
         && starts(sql).any(|mut tokens| tokens.next().is_some_and(|token| token.is_word("VACUUM")))
+}
+
+/// Whether `sql` may use LIKE or GLOB, as an operator or as a function with a quoted name.
+pub(crate) fn has_pattern(sql: &str) -> bool {
+    let is_match =
+        |name: &str| name.eq_ignore_ascii_case("like") || name.eq_ignore_ascii_case("glob");
+    (mentions(sql, b"like") || mentions(sql, b"glob"))
+        && Tokens::new(sql)
+            .any(|token| matches!(token, Token::Word(name) | Token::Quoted(name) if is_match(name)))
 }
 
 /// Whether `text` contains the lower-case `letters`, ignoring case. This is much faster than

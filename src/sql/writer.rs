@@ -34,6 +34,7 @@ use super::builtins;
 use super::cancellation::{CancelToken, Transition};
 use super::changes::recorder::Capture;
 use super::changes::tracker::Tracker;
+use super::control::ParsedSchema;
 use super::extensions::Extensions;
 use super::failure::{Failure, NO_SPACE, explain_full};
 use super::functions;
@@ -48,7 +49,7 @@ use super::statistics::Statistics;
 use super::temporary::{self, Loss};
 use super::values::{Reply, RequestKind};
 pub use import::Import;
-use request::RequestRun;
+use request::{Parts, RequestRun};
 use skips::{Skip, Skips};
 
 /// The configuration of the write connection.
@@ -201,7 +202,7 @@ pub struct Writer {
     expects_space: bool,
     foreign_keys_requested: Option<bool>,
     /// Set while a request runs alone. Its temporary objects outlast each of its transactions.
-    keeps_temporary_objects: bool,
+    parts: Option<Parts>,
 }
 
 /// The outcome of one run of a batch.
@@ -269,7 +270,7 @@ impl Writer {
             ran_out_of_space: false,
             expects_space: false,
             foreign_keys_requested: None,
-            keeps_temporary_objects: false,
+            parts: None,
         })
     }
 
@@ -326,9 +327,9 @@ impl Writer {
     }
 
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
-    /// budget is used up, before a request that must run alone, after one that created a temporary
-    /// object, or before the request that causes a second abort. At least one request runs, unless
-    /// the batch is empty.
+    /// budget is used up, before a request that must run alone, after one that leaves a temporary
+    /// object or an undone schema change behind, or before the request that causes a second abort.
+    /// At least one request runs, unless the batch is empty.
     pub fn run(&mut self, connection: &Connection, batch: &[Program]) -> BatchResult {
         let members: Vec<_> = batch
             .iter()
@@ -367,6 +368,19 @@ impl Writer {
         end
     }
 
+    /// Makes the next transaction load the schema. Call this when another node's commit or a load
+    /// has changed the database.
+    pub const fn distrust_schema(&mut self) {
+        self.executor.control.parsed_schema = ParsedSchema::Suspect;
+    }
+
+    /// Whether a request has left something on the connection that could affect the next one, and
+    /// that can be removed only between transactions.
+    fn has_leftovers(&self) -> bool {
+        self.executor.guard.has_used_temp.load(Ordering::Relaxed)
+            || self.executor.control.parsed_schema == ParsedSchema::Suspect
+    }
+
     /// Removes what earlier requests left on the connection. No transaction may be open.
     ///
     /// Foreign key enforcement is left as it is, because a change expires all prepared statements.
@@ -375,7 +389,7 @@ impl Writer {
         let executor = &mut self.executor;
         executor.transaction.forget();
         executor.settings.reset_pragmas(connection)?;
-        if executor.guard.has_used_temp.load(Ordering::Relaxed) && !self.keeps_temporary_objects {
+        if executor.guard.has_used_temp.load(Ordering::Relaxed) && self.parts.is_none() {
             // Cached statements would bypass the authorizer, which detects temporary objects.
             executor.cache.clear();
             temporary::discard_objects(connection)?;
@@ -468,6 +482,8 @@ impl Writer {
         if let Err(failure) = self.executor.begin_write(connection) {
             return Attempt::Failed(failure);
         }
+        // In a rerun, each of many failing writes could abort the batch in turn.
+        self.executor.may_abort = skips.is_empty();
         let mut uncancellable = Vec::new();
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
             // SQLite would commit the pages that the trials have changed and then restored.
@@ -506,9 +522,7 @@ impl Writer {
         // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
         for (number, member) in batch.requests.iter().enumerate() {
-            // Temporary objects can be discarded only between transactions.
-            let has_used_temp = self.executor.guard.has_used_temp.load(Ordering::Relaxed);
-            if has_run && (has_used_temp || started.elapsed() >= self.batch_time_max) {
+            if has_run && (self.has_leftovers() || started.elapsed() >= self.batch_time_max) {
                 break;
             }
             if member.is_cancelled() {
@@ -536,7 +550,7 @@ impl Writer {
                     executor: &mut self.executor,
                     connection,
                     request,
-                    keeps_temporary_objects: self.keeps_temporary_objects,
+                    parts: self.parts.as_mut(),
                 }
                 .run(number, skips),
             };
@@ -702,6 +716,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         is_transaction: request.transaction,
         has_only_assignments: request.has_only_assignments(),
         has_strict_quotes: request.has_strict_quotes,
+        stops_at_vacuum: false,
         statements_max: usize::MAX,
         rows: RowFormat::Rqlite {
             qualify_columns: request.qualify_columns,

@@ -48,6 +48,11 @@ impl Tracker {
         self.statements.is_some()
     }
 
+    /// Makes the next transaction read the schema, whatever its cookie.
+    pub(crate) fn forget_schema(&mut self) {
+        self.catalog = Arc::default();
+    }
+
     /// Installs or removes the hooks if the setting has changed.
     pub(crate) fn configure(
         &mut self,
@@ -131,22 +136,18 @@ impl Tracker {
         keyword: Keyword,
     ) -> Result<(), Failure> {
         if !connection.is_autocommit() {
-            if is_definition(keyword) {
+            if keyword.is_definition() {
                 self.with(|transaction| transaction.is_changing_schema = true);
             }
             return Ok(());
         }
-        // The statement is in the same text as a VACUUM, and commits by itself.
+        // Only a VACUUM runs outside a transaction.
         self.begin(connection)?;
-        if is_definition(keyword) {
-            self.discard();
-        } else if keyword == Keyword::Vacuum {
-            let tables = self.catalog.renumbered_by_vacuum(connection)?;
-            if !tables.is_empty() {
-                self.with(|transaction| {
-                    RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables);
-                });
-            }
+        let tables = self.catalog.renumbered_by_vacuum(connection)?;
+        if !tables.is_empty() {
+            self.with(|transaction| {
+                RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables);
+            });
         }
         Ok(())
     }
@@ -269,7 +270,3 @@ impl Statements {
 
 /// Fewer rows fit into the space that a full disk keeps for deleting, at the latest on a retry.
 const LARGE_DELETE_BYTES: i128 = 1 << 20;
-
-const fn is_definition(keyword: Keyword) -> bool {
-    matches!(keyword, Keyword::Define | Keyword::DefineVirtual)
-}

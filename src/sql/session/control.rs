@@ -58,7 +58,7 @@ impl Step {
     /// If the step changes the schema: the beginning of its statement, without any value.
     #[must_use]
     pub fn schema_change(&self) -> Option<String> {
-        let is_change = matches!(self.keyword(), Keyword::Define | Keyword::DefineVirtual);
+        let is_change = self.keyword().is_definition();
         is_change.then(|| summarize(Tokens::new(&self.statement.sql)))
     }
 

@@ -328,7 +328,7 @@ impl<'a> Run<'a> {
             elapsed: outcome.elapsed,
             ..Execution::default()
         };
-        if matches!(keyword, Keyword::Change | Keyword::With) && !self.executor.was_read {
+        if keyword.may_change_rows() && !self.executor.was_read {
             execution.rows_affected = self.state.changes.unsigned_abs();
             execution.last_insert_id = Some(self.state.last_insert_id);
         }
@@ -377,6 +377,7 @@ impl<'a> Run<'a> {
             timeout: None,
             is_transaction: false,
             has_only_assignments: false,
+            stops_at_vacuum: false,
             has_strict_quotes: self.segment.state.flags.contains(Flags::STRICT_QUOTES),
             statements_max: usize::MAX,
             rows: match step.action {
@@ -419,9 +420,7 @@ impl<'a> Run<'a> {
             }
             executor.settings.enforce_foreign_keys(connection, false)?;
         }
-        if matches!(keyword, Keyword::Change | Keyword::With)
-            && executor.transaction.deferred_keys.is_some()
-        {
+        if keyword.may_change_rows() && executor.transaction.deferred_keys.is_some() {
             // Each sample expires the cached statements, so the authorizer sees this one.
             executor.guard.record_written_tables();
         }
@@ -458,7 +457,7 @@ impl<'a> Run<'a> {
         // As in SQLite, and unlike on rqlite's API, a rollback leaves the counters as they are.
         if !keyword.is_control() {
             let counters = self.executor.counters.current();
-            let changed = changes.rows_changed(self.connection);
+            let changed = self.executor.guard.session_rows_changed(self.connection);
             self.state.last_insert_id = counters.last_insert_id;
             self.state.changes = counters.rows_affected;
             self.state.total_changes = session.total.saturating_add(changed);

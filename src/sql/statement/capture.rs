@@ -2,10 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
+use mutants::Bug;
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement, schema_check};
 use crate::authorizer::Mode;
+use crate::control::ParsedSchema;
 use crate::failure::{Failure, NO_SPACE};
 use crate::raw::Prepared;
 use crate::result_space::ResultSpace;
@@ -16,8 +18,15 @@ use crate::values::{RequestKind, Statement, StatementResult};
 use crate::{schema_size, shadow_dependents};
 
 impl Executor {
-    /// Prepares for a write: applies the current capture setting. No transaction may be open.
-    pub(crate) fn configure_capture(&mut self, connection: &Connection) -> Result<(), Failure> {
+    /// Discards a parsed schema that may be wrong, and applies the current capture setting. No
+    /// transaction may be open.
+    pub(crate) fn prepare_write(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if self.control.parsed_schema != ParsedSchema::Committed
+            && !mutants::is(Bug::UncommittedSchemaKept)
+        {
+            self.forget_schema(connection)?;
+        }
+        self.may_abort = false;
         self.guard.set_mode(Mode::Server);
         self.protection.begin();
         self.schema_check.is_due = false;
@@ -39,7 +48,7 @@ impl Executor {
     }
 
     fn begin_captured(&mut self, connection: &Connection) -> Result<(), Failure> {
-        self.configure_capture(connection)?;
+        self.prepare_write(connection)?;
         self.control.begin_immediate()?;
         let begun = self.guard.reading_schema(|| self.tracker.begin(connection));
         begun.inspect_err(|_| {
@@ -88,11 +97,7 @@ impl Executor {
         text: (&Statement, Scope),
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
-        if connection.is_autocommit() {
-            // SQLite may have rolled back by itself.
-            self.control.schema_log.roll_back();
-        }
-        if !matches!(single.keyword, Keyword::Define | Keyword::DefineVirtual) {
+        if !single.keyword.is_definition() {
             return self.run_captured(connection, prepared, single, text, space);
         }
         let before = self.schema_version(connection);
@@ -100,10 +105,7 @@ impl Executor {
         let verb = Tokens::new(&sql).find(|token| *token != Token::Symbol(b';'));
         let is_verb = |word| verb.is_some_and(|verb| verb.is_word(word));
         let is_create = is_verb("CREATE");
-        let commits_alone = connection.is_autocommit();
-        let may_grow = is_create || is_verb("ALTER");
-        let is_checked =
-            text.1.kind != RequestKind::Query && (may_grow || commits_alone && is_verb("DROP"));
+        let is_checked = text.1.kind != RequestKind::Query && (is_create || is_verb("ALTER"));
         self.guard.protection.lock().check_definition(&sql)?;
         let counters = self.counters.current();
         if is_checked {
@@ -111,22 +113,20 @@ impl Executor {
         }
         self.schema_check.has_used_longer_values = false;
         let result = self.run_captured(connection, prepared, single, text, space);
-        self.protection.note_definition(single.keyword);
+        self.protection.note_definition(single.keyword, &sql);
         let has_changed =
             result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
         self.schema_check.is_due |= has_changed && !is_create;
         if is_checked && !connection.is_autocommit() {
             let mut checked = Ok(());
-            if has_changed {
-                let check = &self.schema_check;
-                let control = &mut self.control;
-                checked = check.after_statement(connection, control, commits_alone);
+            if has_changed && self.schema_check.has_used_longer_values {
+                checked = schema_check::load(connection, &mut self.control);
             }
-            if has_changed && may_grow {
+            if has_changed {
                 checked = checked.and_then(|()| check_growth(connection, &sql));
             }
             if single.keyword == Keyword::DefineVirtual {
-                checked = checked.and_then(|()| self.control.enlist_virtual_tables());
+                checked = checked.and_then(|()| self.control.sync_virtual_tables());
             }
             if result.is_ok() && self.protection.watches_temp() {
                 checked =

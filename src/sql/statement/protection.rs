@@ -8,10 +8,10 @@ use rusqlite::{Connection, ffi};
 use crate::authorizer::{Guard, Mode};
 use crate::failure::Failure;
 use crate::raw::Prepared;
-use crate::schema::{prepare, shadow_tables, text_of};
+use crate::schema::{each_row, prepare, shadow_tables, text_of};
 use crate::shadow_dependents;
 use crate::shadow_tables::ShadowTables;
-use crate::tokens::{Keyword, Tokens};
+use crate::tokens::{self, Keyword, Tokens};
 
 /// Like [`Prepared::new`], but fails if the statement changes a shadow table. The guard must be in
 /// the client's mode, and its protection must be current.
@@ -44,6 +44,9 @@ pub(super) struct ProtectionUpdater {
     version: Option<String>,
     read_version: Option<Prepared>,
     watches_temp: bool,
+    /// Whether a definition may use LIKE or GLOB. SQLite does not tell the authorizer about the
+    /// functions in an index, a CHECK or a generated column.
+    has_patterns: bool,
     /// Names an object that [`shadow_dependents`] rejects, but that a mount has created.
     unsafe_object: Option<Failure>,
 }
@@ -64,10 +67,20 @@ impl ProtectionUpdater {
     /// Notes that the writer is between transactions, where other nodes can change the schema.
     pub(super) fn begin(&mut self) {
         if self.due == Due::EveryStatement {
-            // After a rollback, the same cookie can stand for another schema.
-            self.version = None;
+            // The schema is checked as a whole once the changes of a transaction have ended.
+            self.forget();
         }
         self.due = Due::NextStatement;
+    }
+
+    /// Makes the next statement read the schema, whatever its cookie.
+    pub(super) fn forget(&mut self) {
+        self.version = None;
+    }
+
+    /// Whether any statement may meet a pattern of LIKE or GLOB in the schema.
+    pub(super) const fn has_patterns(&self) -> bool {
+        self.has_patterns
     }
 
     /// Whether the temporary schema may have virtual tables.
@@ -75,16 +88,17 @@ impl ProtectionUpdater {
         self.watches_temp
     }
 
-    /// Notes that a statement may have changed a schema.
-    pub(super) fn note_definition(&mut self, keyword: Keyword) {
+    /// Notes that the statement `sql` may have changed a schema.
+    pub(super) fn note_definition(&mut self, keyword: Keyword, sql: &str) {
         if self.due != Due::Never {
+            self.has_patterns |= tokens::has_pattern(sql);
             self.due = Due::EveryStatement;
             self.version = None;
             self.watches_temp |= keyword == Keyword::DefineVirtual;
         }
     }
 
-    /// Returns whether the protected tables have changed. Statements that were compiled before must
+    /// Returns whether the schema may have changed. Statements that were compiled before must
     /// then be discarded, because SQLite would recompile them without [`compile`].
     pub(super) fn update(
         &mut self,
@@ -108,6 +122,15 @@ impl ProtectionUpdater {
                 checked => checked.and_then(Result::err),
             };
         }
+        if main.is_some() && self.due == Due::NextStatement {
+            // Temporary objects outlast a transaction if their request has a VACUUM.
+            self.has_patterns &= guard.has_used_temp.load(Ordering::Relaxed);
+            let definitions = "SELECT sql FROM main.sqlite_schema";
+            each_row(connection, definitions, |row| {
+                self.has_patterns |= tokens::has_pattern(&text_of(row, 0));
+                Ok::<_, Failure>(())
+            })?;
+        }
         self.watches_temp &= guard.has_used_temp.load(Ordering::Relaxed);
         let temp = if self.watches_temp {
             shadow_tables(connection, "temp")?
@@ -119,10 +142,9 @@ impl ProtectionUpdater {
             self.due = Due::NextTransaction;
         }
         let mut protection = guard.protection.lock();
-        let mut has_changed = protection.temp != temp;
+        let has_changed = main.is_some() || protection.temp != temp;
         protection.temp = temp;
         if let Some(main) = main {
-            has_changed |= protection.main != main;
             protection.main = main;
         }
         Ok(has_changed)

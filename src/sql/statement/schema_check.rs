@@ -19,21 +19,6 @@ pub(super) struct SchemaCheck {
     pub(super) has_used_longer_values: bool,
 }
 
-impl SchemaCheck {
-    /// Loads the schema that the last statement has left, unless that can wait for the commit.
-    pub(super) fn after_statement(
-        &self,
-        connection: &Connection,
-        control: &mut Control,
-        commits_alone: bool,
-    ) -> Result<(), Failure> {
-        if self.has_used_longer_values || (commits_alone && self.is_due) {
-            load(connection, control)?;
-        }
-        Ok(())
-    }
-}
-
 /// Loads the schema as a new connection would. A write transaction must be open.
 pub(super) fn load(connection: &Connection, control: &mut Control) -> Result<(), Failure> {
     control.expire_schema(connection)?;

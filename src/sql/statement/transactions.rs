@@ -91,25 +91,6 @@ impl Executor {
         (self.in_batch || self.has_open_transaction()) && connection.is_autocommit()
     }
 
-    /// Aborts the batch after a failure whose statement may have kept some of its rows.
-    ///
-    /// SQLite opens no statement journal for the type checks of a STRICT table. In autocommit mode
-    /// it undoes the statement by rolling back the whole transaction, and so must the batch.
-    pub(super) fn abort_if_not_undone(
-        &mut self,
-        connection: &Connection,
-        failure: &Failure,
-        scope: Scope,
-    ) -> Result<(), Failure> {
-        let is_autocommit = self.in_batch && !scope.is_transaction && !self.has_open_transaction();
-        match failure.code {
-            ffi::SQLITE_CONSTRAINT_DATATYPE if is_autocommit && !connection.is_autocommit() => {
-                self.control.rollback()
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Releases the savepoints that a request with `transaction` left open, keeping their changes.
     pub(crate) fn release_request(&mut self) -> Result<(), Failure> {
         self.transaction.release(&mut self.control, 0)

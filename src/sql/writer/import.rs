@@ -4,6 +4,7 @@
 //! existed before do not block it. They can only be counted after a rollback, so in that rare case
 //! the load runs twice. Violations that do not block a load are reported with its result.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use rusqlite::limits::Limit;
@@ -12,6 +13,7 @@ use rusqlite::{Connection, ffi};
 use super::temporary_loss;
 use crate::authorizer::Mode;
 use crate::failure::Failure;
+use crate::patterns::Lengths;
 use crate::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::script::{Script, Summary};
@@ -21,7 +23,7 @@ use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, RequestKind, Statement, StatementResult};
 use crate::vector::index;
 use crate::violations::Violations;
-use crate::{patterns, schema_size, shadow_dependents};
+use crate::{schema_size, shadow_dependents};
 
 /// The content that a load adds to the database.
 #[derive(Debug)]
@@ -38,6 +40,7 @@ const SCOPE: Scope = Scope {
     is_transaction: false,
     has_only_assignments: false,
     has_strict_quotes: false,
+    stops_at_vacuum: false,
     statements_max: usize::MAX,
     rows: RowFormat::Rqlite {
         qualify_columns: false,
@@ -70,8 +73,7 @@ pub(super) fn apply_checked(
             Import::Script(script) => {
                 apply_script(executor, connection, script, foreign_keys, &mut result)
             }
-            Import::Tables(tables) => executor
-                .guard
+            Import::Tables(tables) => Arc::clone(&executor.guard)
                 .heap
                 .charge(|| apply_tables(executor, connection, tables, foreign_keys)),
         };
@@ -146,6 +148,8 @@ fn apply_script(
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
+        // A failure rolls back the whole load anyway.
+        executor.may_abort = true;
         let (outcome, failure) = executor.run(connection, statement, SCOPE, &mut space);
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
@@ -168,7 +172,7 @@ fn apply_long_statement(
     let guard = &executor.guard;
     let limits = &executor.limits;
     guard.set_mode(Mode::Write);
-    let result = patterns::with_longer_values(connection, limits, || {
+    let result = Lengths::without_patterns(limits).apply(connection, limits, || {
         // Not higher: SQLite silently reads a BLOB literal above the value limit as NULL.
         let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
         connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;
@@ -183,22 +187,18 @@ fn apply_long_statement(
 }
 
 fn apply_tables(
-    executor: &Executor,
+    executor: &mut Executor,
     connection: &Connection,
     tables: &Tables,
     foreign_keys: bool,
 ) -> Result<Summary, Failure> {
-    let guard = &executor.guard;
     executor.tracker.record_load(tables.names());
-    // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
-    guard.set_running(Mode::Write);
-    tables.copy(connection, executor.limits)?;
+    tables.copy(connection, executor)?;
     // Virtual tables cache their shadow tables. Reloading the schema reopens them.
-    guard.set_mode(Mode::Server);
-    connection.execute_batch("PRAGMA writable_schema=RESET")?;
+    executor.control.discard_schema(connection)?;
     schema_size::check(connection)?;
     shadow_dependents::check(connection, "main")?;
-    guard.set_running(Mode::Write);
+    executor.guard.set_running(Mode::Write);
     Ok(Summary {
         enforces_foreign_keys: foreign_keys,
         notices: tables.rebuild_text_indexes(connection)?,

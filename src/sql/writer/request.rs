@@ -6,7 +6,8 @@ use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
-use crate::statement::Executor;
+use crate::settings::RequestPragmas;
+use crate::statement::{Executor, TextPosition};
 use crate::values::{Reply, StatementResult};
 
 /// One run of a request of rqlite's API.
@@ -14,19 +15,41 @@ pub(super) struct RequestRun<'a> {
     pub(super) executor: &'a mut Executor,
     pub(super) connection: &'a Connection,
     pub(super) request: &'a RqliteProgram,
-    pub(super) keeps_temporary_objects: bool,
+    /// Set if `request` is the rest of a request that runs alone.
+    pub(super) parts: Option<&'a mut Parts>,
+}
+
+/// The progress of a request that runs alone. Each VACUUM outside a transaction of the client
+/// divides it into parts, and each part is a batch.
+#[derive(Debug, Default)]
+pub(super) struct Parts {
+    /// The pragmas with which the current part starts, unless it is the first.
+    pub(super) pragmas: Option<RequestPragmas>,
+    /// Where the last run of that part has stopped, in its first text without an outcome, and its
+    /// pragmas there.
+    pub(super) stop: Option<(TextPosition, RequestPragmas)>,
 }
 
 impl RequestRun<'_> {
     /// Runs one request inside the batch transaction. The inner error means that the request
     /// aborted the transaction. The outer error means that a server statement failed or the disk is
     /// full.
-    pub(super) fn run(self, number: usize, skips: &Skips) -> Result<Result<Reply, Skip>, Failure> {
+    pub(super) fn run(
+        mut self,
+        number: usize,
+        skips: &Skips,
+    ) -> Result<Result<Reply, Skip>, Failure> {
         let connection = self.connection;
         let request = self.request;
         self.executor.settings.restore(connection)?;
         if let Some(reply) = reject_request(self.executor, request) {
             return Ok(Ok(reply));
+        }
+        if let Some(parts) = &mut self.parts {
+            parts.stop = None;
+            if let Some(pragmas) = parts.pragmas {
+                self.executor.settings.resume(connection, pragmas)?;
+            }
         }
         // The texts of the open explicit transaction, which must all be skipped if it is aborted.
         let mut open = Vec::new();
@@ -35,7 +58,8 @@ impl RequestRun<'_> {
         }
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
-        let request_scope = scope_of(request);
+        let mut request_scope = scope_of(request);
+        request_scope.stops_at_vacuum = self.parts.is_some();
         for (index, statement) in request.statements.iter().enumerate() {
             if self.executor.is_cancelled() {
                 break;
@@ -51,6 +75,10 @@ impl RequestRun<'_> {
             let (mut outcome, failure) =
                 self.executor.run(connection, statement, scope, &mut space);
             check_space(failure.as_ref())?;
+            if let Some((parts, position)) = self.parts.as_mut().zip(self.executor.stopped_at) {
+                parts.stop = Some((position, self.executor.settings.request_pragmas()));
+                break;
+            }
             let is_aborted = connection.is_autocommit();
             if self.executor.statements_kept.is_some() {
                 open.clear();
@@ -82,7 +110,7 @@ impl RequestRun<'_> {
     /// Fails every statement of a request that ends with a temporary object that must not be lost.
     /// Some clients ignore the error of a whole request.
     fn check_temporary_objects(&self, mut reply: Reply) -> Result<Result<Reply, Skip>, Failure> {
-        if self.keeps_temporary_objects {
+        if self.parts.is_some() {
             return Ok(Ok(reply));
         }
         let Some(loss) = temporary_loss(&self.executor.guard, self.connection, &[])? else {

@@ -56,6 +56,11 @@ impl Skip {
 }
 
 impl Skips {
+    /// Whether the batch has not been aborted yet.
+    pub(super) fn is_empty(&self) -> bool {
+        self.statements.is_empty() && self.requests.is_empty() && self.steps.is_empty()
+    }
+
     /// Adds a skip. Drops the skips of later requests, whose recorded results may depend on the
     /// work that is now skipped.
     pub(super) fn add(&mut self, request: usize, skip: Skip) {

@@ -1,13 +1,12 @@
 //! The writer's work that cannot share a batch: loads, requests with a VACUUM, and bare commits.
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Attempt, BatchResult, Import, Member, SqlBatch, SqlCommit, Writer, cancelled_reply, import,
-    reject_request, scope_of, temporary_loss,
+    Attempt, BatchResult, Import, Member, Parts, SqlBatch, SqlCommit, Writer, cancelled_reply,
+    import, reject_request, scope_of, temporary_loss,
 };
 use crate::authorizer::Mode;
 use crate::cancellation::{CancelToken, Transition};
@@ -15,8 +14,9 @@ use crate::counters::CounterTracker;
 use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::program::{Program, RqliteProgram};
 use crate::run_time::time_limit_exceeded;
+use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, Statement, StatementResult};
-use crate::{temporary, tokens};
+use crate::{parameters, temporary};
 use pages::CommitDecision;
 
 impl Writer {
@@ -61,6 +61,7 @@ impl Writer {
         let decision = commit();
         self.executor.tracker.discard();
         if decision? == CommitDecision::Release && replace {
+            self.distrust_schema();
             self.executor.counters = CounterTracker::new();
         }
         Ok(())
@@ -84,6 +85,7 @@ impl Writer {
             // The statements of a load would displace those of the application.
             self.executor.meter.is_enabled.set(false);
             let applied = import::apply_checked(&mut self.executor, connection, import);
+            self.distrust_schema();
             self.executor.set_cancel_token(None);
             self.executor.guard.set_mode(Mode::Server);
             let applied = self.executor.time_limit_failure().map_or(applied, Err);
@@ -136,9 +138,9 @@ impl Writer {
         if let Err(failure) = self.reset_connection(connection) {
             return BatchResult::failed(failure);
         }
-        self.keeps_temporary_objects = true;
+        self.parts = Some(Parts::default());
         let mut end = self.run_in_parts(connection, member, request);
-        self.keeps_temporary_objects = false;
+        self.parts = None;
         let error = match temporary_loss(&self.executor.guard, connection, &[]) {
             Ok(loss) => {
                 loss.map(|loss| format!("the statements were committed, but {loss}").into())
@@ -151,9 +153,9 @@ impl Writer {
         end
     }
 
-    /// Runs each text that contains a VACUUM in autocommit mode, and the texts between them as
-    /// batches. The caller's gate makes the request uncancellable when a VACUUM commits. A later
-    /// cancellation still skips the texts that have not started.
+    /// Runs each VACUUM outside a transaction of the client by itself, and the statements between
+    /// them as batches. The caller's gate makes the request uncancellable when a VACUUM commits. A
+    /// later cancellation still skips the parts that have not started.
     fn run_in_parts(
         &mut self,
         connection: &Connection,
@@ -169,86 +171,103 @@ impl Writer {
         let mut is_first = true;
         let started = Instant::now();
         let limit = cancel_token.and_then(CancelToken::time_limit);
-        let has_vacuum = |statement: &Statement| tokens::has_vacuum(&statement.sql);
-        let both_lack_it = |a: &Statement, b: &Statement| !has_vacuum(a) && !has_vacuum(b);
         let exceeded = || limit.filter(|limit| started.elapsed() >= *limit);
-        for statements in request.statements.chunk_by(both_lack_it) {
-            let first = &statements[0];
+        let mut rest = request.clone();
+        rest.statements.retain(|text| !text.sql.is_empty());
+        while let Some(first) = rest.statements.first().filter(|_| reply.error.is_none()) {
             if member.is_cancelled() || exceeded().is_some() {
                 reply.error = exceeded().map(|limit| time_limit_exceeded(limit).into());
                 break;
             }
             let before = self.executor.counters.current();
-            let (step_reply, is_rejected) = if has_vacuum(first) {
-                self.executor.set_cancel_token(cancel_token);
-                let (step_reply, is_rejected) = self.run_vacuum(connection, request, first);
-                self.executor.set_cancel_token(None);
-                is_first &= tokens::keyword(&first.sql) == tokens::Keyword::Vacuum;
-                (step_reply, is_rejected)
+            let mut end = if tokens::keyword(&first.sql) == Keyword::Vacuum {
+                self.run_vacuum(connection, cancel_token, &mut rest)
             } else {
-                let single = Program::Rqlite(RqliteProgram {
-                    statements: statements.to_vec(),
-                    ..*request
-                });
-                let single = SqlBatch {
-                    requests: &[Member::new(&single, cancel_token)],
-                    before_commit: &|_, _| {},
-                };
-                let mut end = self.run_batch(connection, single);
-                let step_reply = end.replies.pop().unwrap_or_default();
-                (step_reply, end.sql_commit != SqlCommit::Done)
+                self.run_part(connection, cancel_token, &mut rest)
             };
-            if is_rejected {
+            if end.sql_commit != SqlCommit::Done {
                 self.executor.counters.restore(before);
                 let sql_commit = SqlCommit::Rejected { partial: !is_first };
                 return BatchResult::single(Reply::default(), sql_commit);
             }
             is_first = false;
-            reply.error = reply.error.or(step_reply.error);
-            reply.outcomes.extend(step_reply.outcomes);
-            // The failure may have undone a temporary table that hid one of the database.
-            if reply.error.is_some() && self.executor.guard.has_used_temp.load(Ordering::Relaxed) {
-                break;
-            }
+            let part = end.replies.pop().unwrap_or_default();
+            reply.error = part.error;
+            reply.outcomes.extend(part.outcomes);
         }
         BatchResult::single(reply, SqlCommit::Done)
     }
 
-    /// Runs a text that contains a VACUUM. Returns the reply and whether a commit was rejected.
+    /// Runs the statements before the next VACUUM as a batch, and removes them from `rest`.
+    fn run_part(
+        &mut self,
+        connection: &Connection,
+        cancel_token: Option<&CancelToken>,
+        rest: &mut RqliteProgram,
+    ) -> BatchResult {
+        let program = Program::Rqlite(rest.clone());
+        let batch = SqlBatch {
+            requests: &[Member::new(&program, cancel_token)],
+            before_commit: &|_, _| {},
+        };
+        let end = self.run_batch(connection, batch);
+        let parts = self.parts.get_or_insert_default();
+        let stop = parts.stop.take().zip(end.replies.first());
+        let Some(((position, pragmas), reply)) = stop else {
+            rest.statements.clear();
+            return end;
+        };
+        parts.pragmas = Some(pragmas);
+        rest.statements.drain(..reply.outcomes.len());
+        if let Some(text) = rest
+            .statements
+            .first_mut()
+            .filter(|_| reply.error.is_none())
+        {
+            text.sql.drain(..position.offset);
+            parameters::skip(&mut text.parameters, position.first_parameter);
+        }
+        end
+    }
+
+    /// Runs the VACUUM with which `rest` begins, and removes it. Its result is that of its text,
+    /// unless the text continues.
     fn run_vacuum(
         &mut self,
         connection: &Connection,
-        request: &RqliteProgram,
-        statement: &Statement,
-    ) -> (Reply, bool) {
-        let mut space = self.executor.result_space();
-        let configured = self.executor.configure_capture(connection);
-        if let Err(failure) = configured.and_then(|()| self.executor.reset_request(connection)) {
-            return (Reply::failed(failure), false);
+        cancel_token: Option<&CancelToken>,
+        rest: &mut RqliteProgram,
+    ) -> BatchResult {
+        let prepared = self.executor.prepare_write(connection);
+        if let Err(failure) = prepared.and_then(|()| self.executor.reset_request(connection)) {
+            return BatchResult::failed(failure);
         }
-        let scope = scope_of(request);
-        let (outcome, failure) = self.executor.run(connection, statement, scope, &mut space);
+        let mut scope = scope_of(rest);
+        // VACUUM repeats the definitions in the schema, which may have such strings.
+        scope.has_strict_quotes = false;
+        let text = &mut rest.statements[0];
+        let later_bytes = tokens::statements(&text.sql).nth(1).map_or(0, str::len);
+        let vacuum = Statement {
+            sql: text.sql.drain(..text.sql.len() - later_bytes).collect(),
+            parameters: Vec::new(),
+        };
+        let mut space = self.executor.result_space();
+        self.executor.set_cancel_token(cancel_token);
+        let (outcome, failure) = self.executor.run(connection, &vacuum, scope, &mut space);
+        self.executor.set_cancel_token(None);
         self.executor.meter.publish();
         let mut reply = Reply {
-            outcomes: vec![outcome],
-            error: None,
+            outcomes: Vec::new(),
+            error: self.executor.time_limit_failure().map(Into::into),
         };
-        self.executor.settings.persist_foreign_keys();
-        self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
-        let end_result = self.executor.end_request(connection, &mut reply.outcomes);
-        let end_failure = self.executor.time_limit_failure().or(end_result.err());
-        reply.error = end_failure.map(Into::into);
-        let is_rejected = failure.is_some_and(|failure| failure.code == ffi::SQLITE_IOERR_FSYNC);
-        // An ANALYZE in this text has committed by itself. If this fails, the next commit does it.
-        if !is_rejected
-            && self
-                .executor
-                .guard
-                .has_changed_statistics
-                .load(Ordering::Relaxed)
-        {
-            self.touch(connection);
+        if failure.is_some() || later_bytes == 0 {
+            rest.statements.remove(0);
+            reply.outcomes.push(outcome);
         }
-        (reply, is_rejected)
+        let sql_commit = match failure.map(|failure| failure.code) {
+            Some(ffi::SQLITE_IOERR_FSYNC) => SqlCommit::Rejected { partial: false },
+            _ => SqlCommit::Done,
+        };
+        BatchResult::single(reply, sql_commit)
     }
 }

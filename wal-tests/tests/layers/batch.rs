@@ -8,6 +8,7 @@
 
 mod aborts;
 mod cancellation;
+mod failures;
 mod faults;
 pub(crate) mod fixture;
 mod isolation;

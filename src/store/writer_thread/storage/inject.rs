@@ -21,6 +21,7 @@ impl Storage<'_> {
     ) -> Result<(), Error> {
         match &mut self.state {
             DatabaseState::Open(open) => {
+                open.writer.distrust_schema();
                 let before = first_hash(earlier, delta)?;
                 let mut injected = inject_delta(&mut open.database, delta, earlier);
                 while let Err(pages::Error::CorruptPage(first)) = injected {
@@ -107,6 +108,7 @@ impl Storage<'_> {
             return Ok(());
         }
         if let DatabaseState::Open(open) = &mut self.state {
+            open.writer.distrust_schema();
             self.settings.install_snapshot(&manifest);
             let mut pages = spool.pages();
             let hash_before = open.database.hash();

@@ -1,8 +1,8 @@
 //! Differential test of group commit: random batches must produce the same results and content as
-//! the same requests run sequentially on plain SQLite.
+//! the same requests run sequentially on plain SQLite. Any write can fail at run time, at any row.
 //!
 //! Replay with `WAL_SEED=n cargo test-all batch::random`.
-use super::fixture::{programs, relaxed_options};
+use super::fixture::{execute, programs, relaxed_options};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 use sql::{
@@ -29,7 +29,49 @@ const SCHEMA: &str = "
     CREATE VIRTUAL TABLE words USING fts5(w);
     CREATE TABLE notes_content (id INTEGER PRIMARY KEY, w);
     CREATE TABLE notes_docsize (id INTEGER PRIMARY KEY, w);
-    CREATE TABLE t_data (id INTEGER PRIMARY KEY, w);";
+    CREATE TABLE t_data (id INTEGER PRIMARY KEY, w);
+    CREATE TABLE typed (id INTEGER PRIMARY KEY, n INT, day TEXT, spare ANY) STRICT;
+    CREATE INDEX counted ON typed(n);
+    CREATE VIEW numbers AS SELECT n, spare FROM typed;";
+
+/// Queries that fail when they run. SQLite foresees only the last, which calls a function.
+const POISONS: [&str; 4] = [
+    "SELECT 1 FROM json_each('{')",
+    "SELECT 1 LIMIT 'x'",
+    "SELECT sum(column1) FROM (VALUES (9223372036854775807), (1))",
+    "SELECT abs(-9223372036854775808)",
+];
+
+/// Writes and schema changes that can fail by themselves after they have changed something.
+const FAILING: [&str; 12] = [
+    "INSERT INTO typed(n) SELECT value FROM (VALUES ('[#, #]'), ('[#')), json_each(column1)",
+    "INSERT INTO words SELECT value FROM (VALUES ('[#, #]'), ('[#')), json_each(column1)",
+    "INSERT OR FAIL INTO typed(n) VALUES (#), ('x') RETURNING id",
+    "INSERT OR IGNORE INTO parent VALUES (#), ('x')",
+    "UPDATE typed SET n = CASE WHEN id > # THEN 'x' ELSE n + 1 END",
+    "UPDATE OR REPLACE log SET id = CASE WHEN id > # THEN 'x' ELSE -id END",
+    "DELETE FROM typed WHERE id = #",
+    "INSERT INTO typed(n, day) VALUES (#, '2026-01-0#'), (#, '2026-01-1#')",
+    "CREATE TABLE more AS SELECT value AS x FROM (VALUES ('[#]'), ('[#')), json_each(column1)",
+    "CREATE UNIQUE INDEX i ON typed(n)",
+    "ALTER TABLE typed ADD COLUMN positive INT DEFAULT 0 CHECK (positive + n > 20)",
+    FAILING_ALTER,
+];
+
+/// Fails after SQLite has loaded the new schema, because a view needs the column.
+const FAILING_ALTER: &str = "ALTER TABLE typed DROP COLUMN spare";
+
+/// Wallaby runs a statement again when it meets a pattern of this length. `@` stands for it.
+const LONG_PATTERN: &str = "'[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]'";
+const WITH_LONG_PATTERN: [&str; 6] = [
+    "CREATE INDEX dated ON typed(day) WHERE day GLOB @",
+    "DROP INDEX dated",
+    "CREATE TRIGGER dates AFTER DELETE ON typed \
+     BEGIN INSERT INTO trap VALUES (old.day GLOB @);END",
+    "DROP TRIGGER dates",
+    "UPDATE OR IGNORE typed SET n = n + 1, spare = (id > # AND day GLOB @)",
+    "DELETE FROM typed WHERE id = (SELECT min(id) FROM typed)",
+];
 
 /// The statements for tables that are named like shadow tables, whose index comes and goes, and the
 /// steps of their rebuild. `#` stands for a random number, and `~` for one of the tables.
@@ -54,7 +96,7 @@ const LOOK_ALIKES: [&str; 16] = [
      INSERT INTO ~ SELECT * FROM old; DROP TABLE old",
 ];
 
-const TABLES: [&str; 10] = [
+const TABLES: [&str; 11] = [
     "notes_content",
     "notes_docsize",
     "t_data",
@@ -65,6 +107,7 @@ const TABLES: [&str; 10] = [
     "child",
     "strict_child",
     "words",
+    "typed",
 ];
 
 /// `more` and `renamed` hide a permanent table only at times.
@@ -80,9 +123,37 @@ const TEMPORARY: [&str; 6] = [
 /// Stands for the error of a request that ends with a temporary object that must not be lost.
 const LOST: &str = "rolled back: temporary";
 
+/// Returns a statement that fails at run time, or that makes later writes do so.
+fn failing_sql(random: &mut Random) -> String {
+    let template = match random.below(10) {
+        0 => {
+            let time = random.pick(&["BEFORE", "AFTER"]);
+            let (event, row) =
+                random.pick(&[("INSERT", "new"), ("UPDATE", "old"), ("DELETE", "old")]);
+            let table = random.pick(&["t", "log", "parent", "child", "typed", "notes_content"]);
+            let poison = random.pick(&POISONS);
+            format!(
+                "CREATE TRIGGER poison# {time} {event} ON {table} WHEN {row}.id % 9 = # \
+                 BEGIN {poison};END"
+            )
+        }
+        1 => "DROP TRIGGER poison#".to_owned(),
+        2..5 => random.pick(&WITH_LONG_PATTERN).replace('@', LONG_PATTERN),
+        _ => random.pick(&FAILING).to_owned(),
+    };
+    let expand = |character| match character {
+        '#' => random.below(9).to_string(),
+        other => String::from(other),
+    };
+    template.chars().map(expand).collect()
+}
+
 fn random_sql(random: &mut Random) -> String {
     if random.chance(3) {
         return random.pick(&TEMPORARY).to_owned();
+    }
+    if random.chance(25) {
+        return failing_sql(random);
     }
     let (a, b, c) = (
         random.number_below(12),
@@ -149,6 +220,16 @@ fn random_request(random: &mut Random) -> RqliteProgram {
             parameters: Vec::new(),
         });
     }
+    // After a VACUUM, it is too late to roll back a request for its temporary objects.
+    if random.chance(4) && !has_temporary_objects(&statements) {
+        let text = random.below(statements.len());
+        let sql = &mut statements[text].sql;
+        *sql = match random.below(3) {
+            0 => "VACUUM".to_owned(),
+            1 => format!("VACUUM; {sql}"),
+            _ => format!("{}; VACUUM", sql.trim_end_matches(';')),
+        };
+    }
     let transaction = random.chance(33);
     if random.chance(33) {
         add_transactions(random, &mut statements, transaction);
@@ -164,6 +245,11 @@ fn random_request(random: &mut Random) -> RqliteProgram {
             statements,
         )
     }
+}
+
+fn has_temporary_objects(statements: &[Statement]) -> bool {
+    let mut texts = statements.iter();
+    texts.any(|it| it.sql.to_lowercase().contains("temp"))
 }
 
 /// Inserts transaction control statements at random, usually unbalanced. Each gets its own text,
@@ -241,8 +327,7 @@ impl Oracle {
 
     /// Runs a request, and then discards its temporary objects by continuing on a copy.
     fn run(&mut self, request: &RqliteProgram) -> Results {
-        let mut texts = request.statements.iter();
-        if !texts.any(|it| it.sql.to_lowercase().contains("temp")) {
+        if !has_temporary_objects(&request.statements) {
             return self.run_statements(request);
         }
         let before = (copy(&self.connection), self.id, self.changes);
@@ -355,6 +440,9 @@ impl Oracle {
         let mut result = None;
         let connection = &self.connection;
         for text in sql.trim_end_matches(';').split("; ") {
+            // After a failed ALTER, SQLite reloads its schema only when a statement runs.
+            let refresh = "SELECT 1 FROM sqlite_schema LIMIT 0";
+            connection.execute_batch(refresh).unwrap();
             let mut statement = connection.prepare(text).map_err(|error| message(&error))?;
             let is_change = [
                 "INSERT",
@@ -459,10 +547,11 @@ fn value(value: ValueRef<'_>) -> Value {
 fn content(connection: &Connection) -> Vec<Vec<Vec<Value>>> {
     let mut content = Vec::new();
     let schema = "SELECT name, sql FROM sqlite_schema ORDER BY name";
+    let integrity = "PRAGMA integrity_check";
     let tables = TABLES
         .iter()
         .map(|table| format!("SELECT rowid, * FROM {table} ORDER BY rowid"));
-    for sql in tables.chain([schema.to_owned()]) {
+    for sql in tables.chain([schema, integrity].map(str::to_owned)) {
         let mut statement = connection.prepare(&sql).unwrap();
         let count = statement.column_count();
         let rows = statement
@@ -505,9 +594,10 @@ fn run_seed(seed: u64) -> u32 {
     let mut oracle = Oracle::new(foreign_keys);
     let mut split_runs = 0;
     for number in 0..12 {
-        let batch: Vec<RqliteProgram> = (0..=random.number_below(20))
+        let mut batch: Vec<RqliteProgram> = (0..=random.number_below(20))
             .map(|_| random_request(&mut random))
             .collect();
+        batch.extend(random.chance(20).then(|| execute(&[FAILING_ALTER])));
         let mut replies = Vec::new();
         while replies.len() < batch.len() {
             let end = writer.run(&connection, &programs(&batch[replies.len()..]));
@@ -534,18 +624,20 @@ fn run_seed(seed: u64) -> u32 {
             }
             assert_eq!(got, expected, "seed {seed}, batch {number}, {request:#?}");
         }
-        let tables = content(&connection)
-            .into_iter()
-            .zip(content(&oracle.connection));
+        // The writer must not use its connection here, which would refresh its schema.
+        let other = Connection::open(directory.path().join("db")).unwrap();
+        let tables = content(&other).into_iter().zip(content(&oracle.connection));
         for (number_of_table, (got, expected)) in tables.enumerate() {
             let table = TABLES.get(number_of_table).unwrap_or(&"sqlite_schema");
             assert_eq!(got, expected, "seed {seed}, batch {number}, table {table}");
         }
+        if random.chance(30) {
+            // Another leader commits one schema change.
+            let create = format!("CREATE TABLE other{number}(x)");
+            other.execute_batch(&create).unwrap();
+            oracle.connection.execute_batch(&create).unwrap();
+        }
     }
-    let check: String = connection
-        .query_row("PRAGMA integrity_check", [], |row| row.get(0))
-        .unwrap();
-    assert_eq!(check, "ok", "seed {seed}");
     split_runs
 }
 
