@@ -84,6 +84,8 @@ pub struct Database {
     // and the descriptor in `lock` must outlive the connection's file locks.
     connection: Connection,
     shim: vfs::Handle,
+    /// The first write connection, once it has been replaced. It only holds the WAL's locks.
+    lock_holder: Option<Connection>,
     attached: Attached,
     lock: StartLock,
     page_size: PageSize,
@@ -128,10 +130,7 @@ impl Database {
         let page_size = hashes.page_size();
         let page_count = hashes.page_count();
         let first_hash = hashes.get(PageNumber::FIRST);
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let connection = Connection::open_with_flags_and_vfs(lock.path(), flags, vfs::NAME)?;
-        let shim = vfs::shim_of(&connection)?;
-        shim.enable_verification(page_check);
+        let (connection, shim) = connect(lock.path(), page_check)?;
         let limits = Limits {
             dir: lock.dir().to_owned(),
             spool_bytes_max: options.spool_bytes_max,
@@ -164,6 +163,7 @@ impl Database {
         Ok(Self {
             connection,
             shim,
+            lock_holder: None,
             attached,
             lock,
             page_size,
@@ -175,6 +175,31 @@ impl Database {
     #[must_use]
     pub const fn connection(&self) -> &Connection {
         &self.connection
+    }
+
+    /// Replaces the write connection with a new one. `move_to` gets the old and the new connection,
+    /// and must drop all statements of the old one if it succeeds.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InTransaction` if the write connection is busy, `Sqlite` or `Vfs` if the file
+    /// cannot be opened, and the error of `move_to`. The old connection then stays in use.
+    pub fn replace_connection<E: From<Error>>(
+        &mut self,
+        move_to: impl FnOnce(&Connection, &Connection) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.ensure_no_transaction()?;
+        let (connection, shim) = connect(self.lock.path(), self.page_check())?;
+        with_any_schema(&connection, || configure(&connection, &self.lock))?;
+        let timeout = connection.busy_timeout(Duration::ZERO);
+        timeout.map_err(Error::from)?;
+        move_to(&self.connection, &connection)?;
+        shim.succeed(&self.shim);
+        self.shim = shim;
+        // Locks cannot move to another connection without a gap in which any process could write.
+        let old = std::mem::replace(&mut self.connection, connection);
+        self.lock_holder.get_or_insert(old);
+        Ok(())
     }
 
     /// Applies a change that was executed elsewhere. The change becomes visible atomically.
@@ -597,12 +622,15 @@ impl Database {
         self.ensure_not_latched()?;
         let Self {
             connection,
+            lock_holder,
             lock,
             attached,
             ..
         } = self;
         drop(attached);
-        connection.close().map_err(|(_, error)| error)?;
+        for connection in std::iter::once(connection).chain(lock_holder) {
+            connection.close().map_err(|(_, error)| error)?;
+        }
         CheckpointRecord::close(&lock).map(|()| lock)
     }
 
@@ -623,6 +651,15 @@ impl Database {
             _ => Err(Error::InTransaction),
         }
     }
+}
+
+/// Opens a connection that verifies its pages, and that can become the writer.
+fn connect(path: &Path, page_check: &Arc<PageCheck>) -> Result<(Connection, vfs::Handle), Error> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags_and_vfs(path, flags, vfs::NAME)?;
+    let shim = vfs::shim_of(&connection)?;
+    shim.enable_verification(page_check);
+    Ok((connection, shim))
 }
 
 fn source_of(writer: &WriterState) -> &Source {

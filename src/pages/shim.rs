@@ -317,6 +317,12 @@ impl Shim {
         Ok(())
     }
 
+    /// Makes this connection the writer instead of `previous`. The connection that has called
+    /// [`Self::become_writer`] must stay open, because it has the locks.
+    pub(super) fn succeed(&self, previous: &Self) {
+        self.writer.swap(&previous.writer);
+    }
+
     /// Runs `f` on the writer state. Panics unless this is the write connection.
     pub(super) fn with_writer<T>(&self, f: impl FnOnce(&mut WriterState) -> T) -> T {
         f(self

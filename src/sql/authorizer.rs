@@ -99,6 +99,7 @@ pub(crate) struct Guard {
     pub(crate) protection: Mutex<Protection>,
     savepoint: Mutex<Option<SavepointAction>>,
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
+    like_pragma: Mutex<Option<bool>>,
     flags: Mutex<FlagPragmas>,
     /// Set while a statement of a session runs.
     session_changes: Mutex<Option<SessionChanges>>,
@@ -146,6 +147,7 @@ impl Guard {
             protection: Mutex::default(),
             savepoint: Mutex::new(None),
             foreign_keys_pragma: Mutex::new(None),
+            like_pragma: Mutex::new(None),
             flags: Mutex::default(),
             session_changes: Mutex::default(),
             has_written: AtomicBool::new(false),
@@ -249,6 +251,7 @@ impl Guard {
         self.heap.begin_statement();
         *self.denial.lock() = None;
         *self.foreign_keys_pragma.lock() = None;
+        *self.like_pragma.lock() = None;
     }
 
     /// Stops the timeout, so that the server's own statements are not interrupted.
@@ -285,6 +288,11 @@ impl Guard {
     /// Takes the foreign key setting that the last compiled statement assigns, if any.
     pub(crate) fn take_foreign_keys_pragma(&self) -> Option<ForeignKeysPragma> {
         self.foreign_keys_pragma.lock().take()
+    }
+
+    /// Takes the value that the last compiled statement assigns to `case_sensitive_like`, if any.
+    pub(crate) fn take_like_pragma(&self) -> Option<bool> {
+        self.like_pragma.lock().take()
     }
 
     /// The request-scoped pragmas that have been compiled and not yet reset.
@@ -517,15 +525,12 @@ impl Guard {
             }
             ffi::SQLITE_PRAGMA => match treatment(self.mode(), action) {
                 Treatment::Flag { .. } if self.mode() == Mode::Describe => true,
+                Treatment::Flag { flag, is_default } if flag == Flags::CASE_SENSITIVE_LIKE => {
+                    *self.like_pragma.lock() = Some(!is_default);
+                    true
+                }
                 Treatment::Flag { flag, is_default } => {
                     let mut flags = self.flags.lock();
-                    // Even this would cost the connection its built-in LIKE.
-                    if flag == Flags::CASE_SENSITIVE_LIKE
-                        && is_default
-                        && !flags.changed.contains(flag)
-                    {
-                        return true;
-                    }
                     flags.assigned.set(flag, true);
                     flags.changed.set(flag, !is_default);
                     false

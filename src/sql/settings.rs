@@ -186,7 +186,7 @@ impl Settings {
     /// run.
     pub(crate) fn reset_pragmas(&self, connection: &Connection) -> Result<(), Failure> {
         self.guard.set_mode(Mode::Server);
-        self.reset_like(connection)?;
+        self.set_like(connection, false)?;
         let assigned = self.guard.flags().assigned;
         for reset in assigned.statements(true) {
             connection.execute_batch(&reset)?;
@@ -195,16 +195,33 @@ impl Settings {
         Ok(())
     }
 
-    /// Resets `case_sensitive_like`, with which some schemas cannot be loaded.
-    pub(crate) fn reset_like(&self, connection: &Connection) -> Result<(), Failure> {
+    /// Sets `case_sensitive_like`, with which some schemas cannot be loaded.
+    ///
+    /// If any statement is active, SQLite's pragma silently marks the built-in LIKE of the whole
+    /// process as case-sensitive. It therefore runs only once the connection has a LIKE of its own,
+    /// whose installation fails in that case.
+    pub(crate) fn set_like(
+        &self,
+        connection: &Connection,
+        is_sensitive: bool,
+    ) -> Result<(), Failure> {
         let like = Flags::CASE_SENSITIVE_LIKE;
-        if self.guard.flags().assigned.contains(like) {
-            self.has_replaced_like.set(true);
-            functions::restore_like(connection, &self.guard)?;
-            let mut flags = self.guard.flags();
-            flags.assigned.set(like, false);
-            flags.changed.set(like, false);
+        if self.guard.flags().changed.contains(like) == is_sensitive {
+            return Ok(());
         }
+        self.guard.set_mode(Mode::Server);
+        if !connection.is_autocommit() {
+            // An R-tree that has been written keeps a statement active until the next savepoint.
+            connection.execute_batch("SAVEPOINT s; RELEASE s")?;
+        }
+        functions::restore_like(connection, &self.guard)?;
+        self.has_replaced_like.set(true);
+        if is_sensitive {
+            let load = || Ok(connection.execute_batch("SELECT 0 FROM sqlite_schema LIMIT 0")?);
+            self.guard.reading_schema(load)?;
+            connection.execute_batch("PRAGMA case_sensitive_like=ON")?;
+        }
+        self.guard.flags().changed.set(like, is_sensitive);
         Ok(())
     }
 
@@ -225,9 +242,13 @@ impl Settings {
     pub(crate) fn set_flags(
         &self,
         connection: &Connection,
-        flags: Flags,
+        mut flags: Flags,
         is_default: bool,
     ) -> Result<(), Failure> {
+        if flags.contains(Flags::CASE_SENSITIVE_LIKE) {
+            self.set_like(connection, !is_default)?;
+            flags.set(Flags::CASE_SENSITIVE_LIKE, false);
+        }
         self.guard.set_mode(Mode::Server);
         self.guard.flags().assigned.set(flags, true);
         for statement in flags.statements(is_default) {

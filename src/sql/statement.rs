@@ -514,6 +514,9 @@ impl Executor {
             let is_open = scope.is_transaction || self.has_open_transaction();
             self.settings.apply(connection, pragma, is_open)?;
         }
+        if let Some(is_sensitive) = self.guard.take_like_pragma() {
+            self.settings.set_like(connection, is_sensitive)?;
+        }
         if scope.kind != RequestKind::Query {
             self.settings.persist_secure_delete(connection)?;
         }

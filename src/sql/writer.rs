@@ -327,9 +327,9 @@ impl Writer {
     }
 
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
-    /// budget is used up, before a request that must run alone, after one that leaves a temporary
-    /// object or an undone schema change behind, or before the request that causes a second abort.
-    /// At least one request runs, unless the batch is empty.
+    /// budget is used up, before a request that must run alone, after one that leaves something
+    /// on the connection, such as a temporary object, or before the request that causes a second
+    /// abort. At least one request runs, unless the batch is empty.
     pub fn run(&mut self, connection: &Connection, batch: &[Program]) -> BatchResult {
         let members: Vec<_> = batch
             .iter()
@@ -374,10 +374,42 @@ impl Writer {
         self.executor.control.parsed_schema = ParsedSchema::Suspect;
     }
 
-    /// Whether a request has left something on the connection that could affect the next one, and
-    /// that can be removed only between transactions.
-    fn has_leftovers(&self) -> bool {
+    /// Whether `PRAGMA case_sensitive_like` has cost the connection its built-in LIKE, the only
+    /// one that uses indexes. The caller should then [move](Self::move_to) the writer before it
+    /// runs work without that pragma.
+    #[must_use]
+    pub fn has_replaced_like(&self) -> bool {
+        self.executor.settings.has_replaced_like.get()
+    }
+
+    /// Continues on `new`, and frees the caches of `old`. No transaction may be open.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::new`]. The writer then stays on `old`.
+    pub fn move_to(
+        &mut self,
+        old: &Connection,
+        new: &Connection,
+        options: &WriterOptions,
+    ) -> Result<(), SetupError> {
+        self.executor.shrink(old)?;
+        let mut moved = Self::new(new, options)?;
+        moved
+            .executor
+            .counters
+            .restore(self.executor.counters.current());
+        moved.executor.page_check = self.executor.page_check.take();
+        moved.expects_space = self.expects_space;
+        *self = moved;
+        Ok(())
+    }
+
+    /// Whether a request has left something on the connection that could affect `next`, and that
+    /// can be removed only between transactions.
+    fn has_leftovers(&self, next: &Program) -> bool {
         self.executor.guard.has_used_temp.load(Ordering::Relaxed)
+            || (self.has_replaced_like() && !next.is_case_sensitive())
             || self.executor.control.parsed_schema == ParsedSchema::Suspect
     }
 
@@ -522,7 +554,9 @@ impl Writer {
         // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
         for (number, member) in batch.requests.iter().enumerate() {
-            if has_run && (self.has_leftovers() || started.elapsed() >= self.batch_time_max) {
+            if has_run
+                && (self.has_leftovers(member.program) || started.elapsed() >= self.batch_time_max)
+            {
                 break;
             }
             if member.is_cancelled() {

@@ -63,7 +63,7 @@ impl Executor {
             self.tracker.check()?;
             // If this fails, a batch runs its requests one by one.
             if self.schema_check.is_due {
-                self.settings.reset_like(connection)?;
+                self.settings.set_like(connection, false)?;
                 schema_check::load(connection, &mut self.control)?;
             }
             // The setting is replicated only with a page.

@@ -65,6 +65,7 @@ impl<'a> BatchRunner<'a> {
                 deferred.extend(batch.take_pipeline());
                 continue;
             }
+            storage.renew_connection(|| batch.requests[0].program.is_case_sensitive());
             self.prepare_new_database(storage, queue, &batch);
             let executed = self.with_repairs(storage, ready, |open, count| {
                 let requests = &batch.requests[..count];
@@ -208,6 +209,7 @@ impl<'a> BatchRunner<'a> {
         load: &Load,
         ticket: &Ticket,
     ) -> Executed {
+        storage.renew_connection(|| false);
         // An earlier attempt may have committed while this one was being prepared.
         let key = ticket.waiters.0[0].key;
         match key.map(|key| self.reply_cache.lookup(key)) {

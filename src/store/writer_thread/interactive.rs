@@ -144,6 +144,7 @@ impl<'a> WriteLock<'a> {
         leader: LeaderId,
         begin: Begin,
     ) {
+        storage.renew_connection(|| begin.job.segment.state.is_case_sensitive());
         let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };

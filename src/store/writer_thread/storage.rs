@@ -117,6 +117,21 @@ impl<'a> Storage<'a> {
         }
     }
 
+    /// Gives the next work a new connection, if an earlier request has changed the old one for good
+    /// and `is_case_sensitive` says that the work would not do the same.
+    pub(super) fn renew_connection(&mut self, is_case_sensitive: impl FnOnce() -> bool) {
+        let options = self.writer_options;
+        if let Some(open) = self.get_mut()
+            && open.writer.has_replaced_like()
+            && !is_case_sensitive()
+            && let Err(error) = open.database.replace_connection(|old, new| {
+                open.writer.move_to(old, new, options).map_err(Error::from)
+            })
+        {
+            tracing::warn!(%error, "cannot reopen the write connection; LIKE uses no index");
+        }
+    }
+
     pub(super) fn publish_stats(&self) {
         if let DatabaseState::Open(open) = &self.state {
             let pages = open.database.page_count();

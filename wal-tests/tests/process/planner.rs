@@ -1,8 +1,9 @@
-//! New statistics change the plans on every node and mount.
+//! New statistics change the plans on every node and mount, and pragmas only those of a client.
 
 use std::fs::File;
 use std::time::{Duration, SystemTime};
 
+use rusqlite::{Connection, ErrorCode};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{self, execute};
 use wal_tests::hrana::Stream;
@@ -115,4 +116,47 @@ fn optimization_is_due_after_a_restart_or_a_sleep() {
     for (name, _) in &replicas {
         wait_plan(&mut cluster, name, "by_b");
     }
+}
+
+#[test]
+fn like_pragma_of_one_client_changes_nothing_for_others() {
+    let mut cluster = ProcessCluster::start(2, &Formation::Join, &[]);
+    let leader = cluster.wait_leader();
+    let address = &cluster.address(leader).to_owned();
+    let schema = "CREATE TABLE t(name TEXT, n); CREATE INDEX exact ON t(name); \
+        CREATE INDEX folded ON t(name COLLATE NOCASE); CREATE TABLE u(a, b AS (a LIKE 'x')); \
+        INSERT INTO t VALUES ('xa', 0), ('Xb', 0)";
+    execute(address, "default", schema);
+    let update = "UPDATE t SET n = n + 1 WHERE name LIKE 'x%'";
+    let explain = format!("EXPLAIN QUERY PLAN {update}");
+    for round in 0..6 {
+        let mut sensitive = Stream::new();
+        let mut run = |sql| sensitive.execute(address, sql).unwrap();
+        run("PRAGMA case_sensitive_like=ON");
+        // A short query that repeats takes the fast path.
+        (0..10).for_each(|_| assert_eq!(run("SELECT 7").integer(), 7));
+        assert_eq!(run(update).affected_row_count, 1);
+        // Both a batch and an interactive transaction get the built-in LIKE.
+        let mut other = Stream::new();
+        if round % 2 == 0 {
+            other.execute(address, "BEGIN IMMEDIATE").unwrap();
+        }
+        let results = other.execute_all(address, &[update, &explain]).unwrap();
+        let [updated, plan] = [0, 1].map(|step| results[step].as_ref().unwrap());
+        assert_eq!(updated.affected_row_count, 2);
+        assert!(format!("{plan:?}").contains("INDEX folded"), "{plan:?}");
+        if round % 2 == 0 {
+            other.execute(address, "COMMIT").unwrap();
+        }
+    }
+    // The node has replaced its connection, and must still keep other writers out.
+    let outsider = Connection::open(cluster.data_dir(leader).join("db.sqlite")).unwrap();
+    outsider.busy_timeout(Duration::ZERO).unwrap();
+    let error = outsider.execute_batch("DELETE FROM t").unwrap_err();
+    assert_eq!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy));
+    drop(outsider);
+    let sum = Stream::new().execute(address, "SELECT sum(n) FROM t");
+    assert_eq!(sum.unwrap().integer(), 18);
+    cluster.assert_identical();
+    cluster.assert_healthy_logs();
 }

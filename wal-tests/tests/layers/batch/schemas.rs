@@ -263,3 +263,16 @@ fn like_pragma_does_not_break_later_writes() {
     succeeds(&mut fixture, "INSERT INTO t SELECT 'X_' WHERE 'a' LIKE 'A'");
     assert_eq!(fixture.committed("SELECT b FROM t WHERE a LIKE 'x%'"), [1]);
 }
+
+#[test]
+fn like_pragma_works_beside_an_r_tree() {
+    let mut fixture = Fixture::plain("CREATE VIRTUAL TABLE r USING rtree(id, x0, x1)");
+    let insert = "INSERT INTO r SELECT NULL, 1, 2 WHERE 'a' NOT LIKE 'A'";
+    let sensitive = execute(&["PRAGMA case_sensitive_like=ON", insert]);
+    // An R-tree that has been written keeps a statement active until the transaction ends.
+    let before = execute(&["INSERT INTO r VALUES (NULL, 1, 2)"]);
+    let replies = fixture.run(&[before, sensitive.clone(), sensitive, execute(&[insert])]);
+    let errors: Vec<_> = replies.iter().flat_map(Reply::errors).collect();
+    assert!(errors.is_empty(), "{errors:?}");
+    assert_eq!(fixture.committed("SELECT count(*) FROM r"), [3]);
+}
