@@ -77,7 +77,6 @@ impl Limits {
                 self.pattern_bytes_max,
             ),
             (Limit::SQLITE_LIMIT_EXPR_DEPTH, self.expression_depth_max),
-            (Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX),
         ] {
             connection.set_limit(limit, value)?;
         }
@@ -89,5 +88,3 @@ impl Limits {
 pub(crate) const ARGUMENTS_MAX: i32 = 127;
 /// SQLite's built-in limit on function arguments.
 const MANY_ARGUMENTS_MAX: i32 = 1000;
-/// SQLite runs nested triggers recursively.
-const TRIGGER_DEPTH_MAX: i32 = 200;

@@ -276,3 +276,29 @@ fn like_pragma_works_beside_an_r_tree() {
     assert!(errors.is_empty(), "{errors:?}");
     assert_eq!(fixture.committed("SELECT count(*) FROM r"), [3]);
 }
+
+#[test]
+fn cascades_and_triggers_nest_as_deeply_as_in_sqlite() {
+    // The writer's thread has this stack, on which SQLite compiles a chain of triggers.
+    let thread = std::thread::Builder::new().stack_size(sql::STACK_BYTES);
+    let nest = || {
+        let mut schema = "CREATE TABLE chain(id INTEGER PRIMARY KEY, \
+            previous REFERENCES chain ON DELETE CASCADE); CREATE INDEX i ON chain(previous);
+            INSERT INTO chain WITH RECURSIVE n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n \
+            WHERE id < 999) SELECT id, nullif(id - 1, 0) FROM n; BEGIN; CREATE TABLE t999(x);"
+            .to_owned();
+        for level in 0..999 {
+            let next = level + 1;
+            schema += &format!(
+                "CREATE TABLE t{level}(x); CREATE TRIGGER a{level} AFTER INSERT ON t{level} \
+                 BEGIN INSERT INTO t{next} VALUES (new.x + 1); END;"
+            );
+        }
+        let mut fixture = Fixture::with_foreign_keys(&(schema + "COMMIT"));
+        succeeds(&mut fixture, "DELETE FROM chain WHERE id = 1");
+        assert_eq!(fixture.committed("SELECT count(*) FROM chain"), [0]);
+        succeeds(&mut fixture, "INSERT INTO t0 VALUES (0)");
+        assert_eq!(fixture.committed("SELECT x FROM t999"), [999]);
+    };
+    thread.spawn(nest).unwrap().join().unwrap();
+}
