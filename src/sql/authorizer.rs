@@ -115,6 +115,7 @@ pub(crate) struct Guard {
     is_running: AtomicBool,
     ignored_database_list: AtomicBool,
     compares_polygons: AtomicBool,
+    checks_integrity: AtomicBool,
     calls_functions: AtomicBool,
     may_hide_wide_call: AtomicBool,
     is_change: AtomicBool,
@@ -157,6 +158,7 @@ impl Guard {
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
+            checks_integrity: AtomicBool::new(false),
             calls_functions: AtomicBool::new(false),
             may_hide_wide_call: AtomicBool::new(false),
             is_change: AtomicBool::new(false),
@@ -181,6 +183,7 @@ impl Guard {
         self.is_running.store(false, Ordering::Relaxed);
         self.ignored_database_list.store(false, Ordering::Relaxed);
         self.compares_polygons.store(false, Ordering::Relaxed);
+        self.checks_integrity.store(false, Ordering::Relaxed);
         self.may_hide_wide_call.store(false, Ordering::Relaxed);
         self.calls_functions.store(false, Ordering::Relaxed);
         self.is_change.store(false, Ordering::Relaxed);
@@ -332,6 +335,11 @@ impl Guard {
     /// Returns whether the last compiled statement calls a function that compares polygons.
     pub(crate) fn compares_polygons(&self) -> bool {
         self.compares_polygons.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the last compiled statement runs one of SQLite's integrity checks.
+    pub(crate) fn checks_integrity(&self) -> bool {
+        self.checks_integrity.load(Ordering::Relaxed)
     }
 
     /// Returns whether the last compiled statement is a pragma that changes the database.
@@ -488,6 +496,9 @@ impl Guard {
         if action.code == ffi::SQLITE_SAVEPOINT {
             *self.savepoint.lock() = savepoint_action(action);
         }
+        if is_integrity_check(action) {
+            self.checks_integrity.store(true, Ordering::Relaxed);
+        }
         if action.code == ffi::SQLITE_FUNCTION {
             if functions::compares_polygons(action.second) {
                 self.compares_polygons.store(true, Ordering::Relaxed);
@@ -638,6 +649,16 @@ fn savepoint_action(action: &Action<'_>) -> Option<SavepointAction> {
         b"ROLLBACK" => Some(SavepointAction::RollBackTo(name)),
         _ => None,
     }
+}
+
+fn is_integrity_check(action: &Action<'_>) -> bool {
+    let names = match action.code {
+        ffi::SQLITE_PRAGMA => ["integrity_check", "quick_check"],
+        ffi::SQLITE_READ => ["pragma_integrity_check", "pragma_quick_check"],
+        ffi::SQLITE_FUNCTION => return is(action.second, "rtreecheck"),
+        _ => return false,
+    };
+    names.iter().any(|name| is(action.first, name))
 }
 
 fn treatment(mode: Mode, action: &Action<'_>) -> Treatment {

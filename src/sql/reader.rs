@@ -50,7 +50,7 @@ impl Reader {
         let mut connection = read_only::connect(&options.path, page_check)?;
         let guard = Guard::new(Arc::clone(shutdown));
         let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
-        let pragmas = format!("PRAGMA cache_size=-{cache_kib}; PRAGMA query_only=ON");
+        let pragma = format!("PRAGMA cache_size=-{cache_kib}");
         // This parses the schema, which is part of the connection's memory.
         guard.heap.charge(|| {
             set_up(&connection, &guard, &options.limits)?;
@@ -58,7 +58,7 @@ impl Reader {
             // The executor replaces this handler.
             let handler = Arc::clone(&guard);
             connection.progress_handler(1000, Some(move || handler.interrupts()))?;
-            Ok::<(), SetupError>(guard.reading_schema(|| Ok(connection.execute_batch(&pragmas)?))?)
+            Ok::<(), SetupError>(guard.reading_schema(|| Ok(connection.execute_batch(&pragma)?))?)
         })?;
         guard.set_role(Some(ThreadRole::Reader));
         let schema_version = prepare(&connection, "PRAGMA main.schema_version")?;

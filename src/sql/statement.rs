@@ -142,6 +142,7 @@ struct SubStatement {
     is_cached: bool,
     calls_functions: bool,
     compares_polygons: bool,
+    checks_integrity: bool,
 }
 
 impl Executor {
@@ -378,6 +379,7 @@ impl Executor {
                 is_cached: true,
                 calls_functions: entry.calls_functions,
                 compares_polygons: false,
+                checks_integrity: false,
             };
             let text = (statement, scope);
             let result = self.run_metered(connection, &mut entry.prepared, single, text, space);
@@ -441,11 +443,19 @@ impl Executor {
             }
             let mode = prepare_mode(keyword, scope.kind);
             let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
-            let calls_functions = self.guard.calls_functions();
-            let compares_polygons = self.guard.compares_polygons();
-            let begin = offset;
-            offset = end.max(begin + 1);
+            let is_first = offset == 0;
+            offset = end.max(offset + 1);
             let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
+            let single = SubStatement {
+                keyword,
+                is_last,
+                first_parameter,
+                is_protected: scope.is_transaction || self.has_open_transaction(),
+                is_cached: false,
+                calls_functions: self.guard.calls_functions(),
+                compares_polygons: self.guard.compares_polygons(),
+                checks_integrity: self.guard.checks_integrity(),
+            };
             if is_last {
                 self.meter.compiled(sql, &self.guard.columns.lock());
             }
@@ -460,15 +470,6 @@ impl Executor {
                 output = self.written();
                 continue;
             }
-            let single = SubStatement {
-                keyword,
-                is_last,
-                first_parameter,
-                is_protected: scope.is_transaction || self.has_open_transaction(),
-                is_cached: false,
-                calls_functions,
-                compares_polygons,
-            };
             first_parameter += prepared.parameter_count();
             let text = (statement, scope);
             output = self.run_metered(connection, &mut prepared, single, text, space)?;
@@ -480,7 +481,7 @@ impl Executor {
             }
             if prepared.is_suspended() {
                 self.suspended = Some(prepared);
-            } else if begin == 0 && is_last {
+            } else if is_first && is_last {
                 self.remember(sql, prepared, single);
             }
         }
@@ -491,6 +492,7 @@ impl Executor {
     fn remember(&mut self, sql: &str, prepared: Prepared, single: SubStatement) {
         let is_reusable = single.keyword.is_cacheable()
             && !single.compares_polygons
+            && !single.checks_integrity
             && self.default_limits.is_none()
             && !prepared.is_explain();
         if is_reusable {
@@ -636,6 +638,10 @@ impl Executor {
             return Err(writes_blocked());
         }
         self.admit(prepared)?;
+        if single.checks_integrity {
+            // FTS5 and R-Tree check against what they have cached, even if that has changed since.
+            self.control.discard_schema(connection)?;
+        }
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = self.row_format(prepared, single, scope, is_read);
         match atomicity::run(

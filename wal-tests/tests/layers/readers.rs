@@ -60,6 +60,54 @@ fn fixture_on(threads: ReaderThreads, queue_max: usize) -> Fixture {
 }
 
 #[test]
+fn integrity_check_agrees_with_a_new_connection() {
+    let fixture = fixture(1, 10);
+    let write = |sql| fixture.connection.execute_batch(sql).unwrap();
+    write("CREATE VIRTUAL TABLE words USING fts5(w); CREATE TABLE checked(n CHECK (n > 0))");
+    let insert = "INSERT INTO words VALUES ('one two')";
+    let violate = "PRAGMA ignore_check_constraints=ON; INSERT INTO checked VALUES (0)";
+    for (change, verdict) in [
+        (insert, "ok"),
+        (violate, "CHECK constraint failed in checked"),
+    ] {
+        for check in [
+            "PRAGMA integrity_check",
+            "PRAGMA quick_check",
+            "SELECT * FROM pragma_integrity_check",
+            "SELECT * FROM pragma_integrity_check",
+        ] {
+            // A search leaves the structure of the index in the connection.
+            fixture.one("SELECT * FROM words('one')");
+            write(change);
+            let StatementResult::Rows(rows) = fixture.one(check) else {
+                panic!("{:?}", fixture.one(check));
+            };
+            assert_eq!(
+                rows.values.to_vec()[0],
+                [Value::Text(verdict.into())],
+                "{check}"
+            );
+        }
+    }
+}
+
+#[test]
+fn r_tree_check_sees_the_current_definition() {
+    let fixture = fixture(1, 10);
+    for (columns, values) in [("a, b", "1, 2"), ("a, b, c, d", "1, 2, 3, 4")] {
+        let create = format!(
+            "DROP TABLE IF EXISTS r; CREATE VIRTUAL TABLE r USING rtree(id, {columns});
+             INSERT INTO r VALUES (1, {values}), (2, {values})"
+        );
+        fixture.connection.execute_batch(&create).unwrap();
+        let verdict = fixture.one("SELECT rtreecheck('r') = 'ok'");
+        let is_ok =
+            matches!(&verdict, StatementResult::Rows(it) if it.values == [[Value::Integer(1)]]);
+        assert!(is_ok, "{verdict:?}");
+    }
+}
+
+#[test]
 fn like_pragma_does_not_break_later_queries() {
     let fixture = fixture(1, 10);
     let index = "CREATE INDEX i ON t(id) WHERE x LIKE 'o%'; CREATE INDEX n ON t(x COLLATE NOCASE)";
