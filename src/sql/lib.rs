@@ -121,6 +121,7 @@ pub use private::{JournalMode, compact};
 pub use program::{Access, Paging, Plan, Program, RqliteProgram, Segment};
 pub use readers::{
     HeldReader, QueueFull, ReadResult, ReaderThreads, Readers, ReadersLoad, ReadersOptions,
+    WalBlockers,
 };
 pub use rebuild::build;
 pub use repeatable::RandomSecret;

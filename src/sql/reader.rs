@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use rusqlite::Connection;
+use rusqlite::{Connection, TransactionState};
 
 use super::authorizer::{Guard, Mode};
 use super::cancellation::CancelToken;
@@ -250,8 +250,9 @@ impl Reader {
         self.connection.is_autocommit() && !self.executor.is_suspended()
     }
 
-    pub(crate) fn is_suspended(&self) -> bool {
-        self.executor.is_suspended()
+    /// Returns whether the connection holds a snapshot, which BEGIN alone does not take.
+    pub(crate) fn has_snapshot(&self) -> bool {
+        self.connection.transaction_state(Some(c"main")) != Ok(TransactionState::None)
     }
 
     /// Returns whether a client's pragma has left the connection unable to use indexes for LIKE.

@@ -9,6 +9,7 @@
 mod connections;
 mod queue;
 mod read;
+mod snapshots;
 mod threads;
 
 use std::fmt;
@@ -31,6 +32,8 @@ pub(crate) use connections::Connections;
 use pages::{PageCheck, Tenant};
 use queue::{Job, LaneId, Work};
 pub use read::{HeldReader, ReadResult};
+use snapshots::HeldSnapshots;
+pub use snapshots::WalBlockers;
 pub use threads::ReaderThreads;
 
 /// The configuration of one database's readers.
@@ -77,8 +80,7 @@ struct Source {
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
     connections: Connections,
-    /// Has one more reference for each suspended query.
-    cursors: Arc<()>,
+    snapshots: HeldSnapshots,
 }
 
 /// The utilization of the reader pool.
@@ -122,7 +124,7 @@ impl Readers {
             page_check,
             shutdown,
             fast_path: FastPath::default(),
-            cursors: Arc::default(),
+            snapshots: HeldSnapshots::default(),
         });
         Ok(Self { source })
     }
@@ -144,17 +146,18 @@ impl Readers {
         })
     }
 
-    /// Delays new long queries `until` a time, so that the WAL can restart. `None` ends that.
+    /// Delays new long queries and new transactions `until` a time, so that the WAL can restart.
+    /// `None` ends that.
     pub fn drain(&self, until: Option<Instant>) {
         self.source.options.threads.drain(self.source.lane, until);
     }
 
-    /// Whether each running query ends or is preempted within a tenth of a second.
+    /// Returns what a drain still has to wait for.
     #[must_use]
-    pub fn is_drained(&self) -> bool {
+    pub fn wal_blockers(&self) -> WalBlockers {
         let source = &self.source;
-        Arc::strong_count(&source.cursors) == 1
-            && !source.options.threads.has_unlimited_jobs(source.lane)
+        let has_long_query = source.options.threads.has_unlimited_jobs(source.lane);
+        source.snapshots.blockers(has_long_query)
     }
 
     /// Returns the current utilization, which excludes the fast path.

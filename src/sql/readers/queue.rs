@@ -11,7 +11,8 @@
 //! only for its own database.
 //!
 //! Long queries that overlap keep the WAL from restarting. The checkpointer then *drains* the lane:
-//! each new query gets only a time slice, and a longer one waits as far as its timeout allows.
+//! each new query gets only a time slice, and a longer one waits as far as its timeout allows. So
+//! does a request that would begin a transaction. The requests of an open one never wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -155,12 +156,14 @@ impl ReadQueue {
     /// Returns whether the lane of `job` accepts it. A full lane drops its cancelled jobs first.
     pub(super) fn make_room_for(&mut self, job: &Job) -> bool {
         let queue_max = job.source.options.queue_max;
+        // The jobs that fill the lane may be waiting for this transaction to end.
+        let is_held = matches!(job.work, Work::Read(Some(_), _));
         let has_room = self.change_lane(job.source.lane, |lane| {
             if lane.waiting() >= queue_max {
                 lane.jobs.retain(|job| !job.cancel_token.is_cancelled());
                 lane.long.retain(|job| !job.cancel_token.is_cancelled());
             }
-            lane.waiting() < queue_max && !lane.shutdown.load(Ordering::Relaxed)
+            (is_held || lane.waiting() < queue_max) && !lane.shutdown.load(Ordering::Relaxed)
         });
         has_room == Some(true)
     }

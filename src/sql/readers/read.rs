@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::queue::{Job, TimeLimit, Work};
+use super::snapshots::HeldSnapshot;
 use super::{QueueFull, Readers, Source};
 use crate::cancellation::CancelToken;
 use crate::client_transaction::Savepoints;
@@ -22,11 +23,22 @@ use pages::CorruptPage;
 /// A connection with the read transaction or suspended query of a session. Dropping it ends both.
 pub struct HeldReader {
     reader: Box<Reader>,
-    /// Counts a suspended query for [`Readers::is_drained`].
-    cursor: Option<Arc<()>>,
+    /// `None` until the transaction first reads.
+    snapshot: Option<Arc<HeldSnapshot>>,
 }
 
 impl HeldReader {
+    /// Prepares `reader` to wait for its client. `snapshot` is from the previous request.
+    fn new(source: &Source, mut reader: Reader, snapshot: Option<Arc<HeldSnapshot>>) -> Self {
+        reader.shrink();
+        let insert = || reader.has_snapshot().then(|| source.snapshots.insert());
+        let snapshot = snapshot.or_else(insert);
+        Self {
+            snapshot: snapshot.inspect(|snapshot| snapshot.set_idle(true)),
+            reader: Box::new(reader),
+        }
+    }
+
     /// Returns the levels of the transaction, with which the writer can take it over.
     #[must_use]
     pub fn savepoints(&self) -> Savepoints {
@@ -148,11 +160,7 @@ impl Readers {
     ) -> Result<HeldReader, SetupError> {
         let mut reader = self.source.take_reader()?;
         reader.adopt(savepoints, state)?;
-        reader.shrink();
-        Ok(HeldReader {
-            reader: Box::new(reader),
-            cursor: None,
-        })
+        Ok(HeldReader::new(&self.source, reader, None))
     }
 }
 
@@ -180,7 +188,10 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
         }
     };
     let was_held = held.is_some();
-    let (held, _cursor) = held.map(|held| (*held.reader, held.cursor)).unzip();
+    let (held, snapshot) = held.map_or((None, None), |held| (Some(*held.reader), held.snapshot));
+    if let Some(snapshot) = &snapshot {
+        snapshot.set_idle(false);
+    }
     let mut reader = match held.map_or_else(|| source.take_reader(), Ok) {
         Ok(reader) => reader,
         // The open may have failed on a corrupt page, such as a schema page.
@@ -196,8 +207,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     let time_slice = limit.time_slice().filter(|_| !resumes);
     let started = Instant::now();
     let read = reader.read(program, cancel_token, time_slice);
-    // A query with more pages is long, however fast its first page was.
-    if reader.is_suspended() && !was_held && time_slice.is_some() && source.is_draining() {
+    // A transaction or a query with more pages is long, however fast its first request was.
+    if !reader.is_autocommit() && !was_held && time_slice.is_some() && source.is_draining() {
         job.work = Work::Read(None, done);
         return Some(job);
     }
@@ -212,7 +223,8 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
             });
     }
     let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
-    let held = hold_if_needed(source, program, reader, has_failed);
+    let held = hold_if_needed(source, program, reader, has_failed)
+        .map(|reader| HeldReader::new(source, reader, snapshot));
     let Some(read) = read.transpose() else {
         job.work = Work::Read(held, done);
         return Some(job);
@@ -221,24 +233,18 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     None
 }
 
-/// Gives a connection to its session if that still needs it, and otherwise back to the pool.
+/// Returns a connection if its session still needs it, and otherwise gives it back to the pool.
 fn hold_if_needed(
     source: &Source,
     program: &Program,
-    mut reader: Reader,
+    reader: Reader,
     has_failed: bool,
-) -> Option<HeldReader> {
+) -> Option<Reader> {
     if matches!(program, Program::Rqlite(_)) || (!has_failed && reader.is_autocommit()) {
         source.connections.put_back(reader);
         return None;
     }
-    (!has_failed).then(|| {
-        reader.shrink();
-        HeldReader {
-            cursor: reader.is_suspended().then(|| Arc::clone(&source.cursors)),
-            reader: Box::new(reader),
-        }
-    })
+    (!has_failed).then_some(reader)
 }
 
 /// Whether a connection has run all the steps that it can run.

@@ -1,5 +1,6 @@
 //! The reader pool, which runs read-only queries concurrently on committed data.
 
+mod drain;
 mod fast_path;
 mod panics;
 mod shared_threads;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::super::CheckpointError;
 use super::super::recorder::Requester;
 use super::super::storage::Open;
-use super::{Checkpointer, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
+use super::{Checkpointer, Drain, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
 use runtime::status::CheckpointResult;
 use runtime::timers::Polling;
 use wal::Position;
@@ -76,7 +76,7 @@ impl Checkpointer<'_> {
             .filter(|bytes| *bytes > self.flood_bytes());
     }
 
-    /// Delays long queries while readers keep a long WAL from restarting.
+    /// Delays long queries and read transactions while readers keep a long WAL from restarting.
     fn drain_readers(&mut self, open: &Open) {
         let Some(readers) = self.watch_senders.readers.get() else {
             return;
@@ -88,13 +88,19 @@ impl Checkpointer<'_> {
             .max(FLOOD_BYTES_MIN);
         let wal_bytes = open.wal_bytes();
         let is_blocked = self.retry_at.is_some();
+        let until = self.drain.until();
         if (self.next == Next::Idle && !is_blocked)
             || wal_bytes < by_flag.min(self.disk_space.limits().wal_bytes_max)
             || open.database.is_frozen()
         {
-            self.drain.finish(readers);
+            self.drain = Drain::default();
         } else if is_blocked || self.drain.is_running() {
-            self.drain.advance(readers, wal_bytes, self.progressed_at);
+            let blockers = readers.wal_blockers();
+            self.drain
+                .advance(Instant::now(), blockers, wal_bytes, self.progressed_at);
+        }
+        if self.drain.until() != until {
+            readers.drain(self.drain.until());
         }
         if self.drain.is_running() {
             self.retry_at = self.retry_at.min(Some(Instant::now() + RETRY));

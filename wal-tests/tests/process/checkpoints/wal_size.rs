@@ -1,5 +1,7 @@
 //! The WAL file is truncated after it has grown large.
 
+use std::time::Duration;
+
 use rusqlite::Connection;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -95,6 +97,24 @@ fn overlapping_cursors_let_the_wal_restart() {
             "{:?}",
             Stream::new().cursor(address, &[step]).unwrap().get(5..)
         )
+    });
+}
+
+#[test]
+fn overlapping_read_transactions_let_the_wal_restart() {
+    assert_wal_is_bounded(|address, sql| {
+        let mut stream = Stream::new();
+        for sql in ["BEGIN READONLY", "SELECT count(*) FROM t"] {
+            stream.execute(address, sql).unwrap();
+        }
+        // A pause takes the place of the query's work.
+        let rows = sql
+            .split(['(', ')', ' '])
+            .filter_map(|word| word.parse().ok());
+        let rows: u64 = rows.max().unwrap();
+        std::thread::sleep(Duration::from_micros(rows / 4));
+        stream.execute(address, "COMMIT").unwrap();
+        rows.to_string()
     });
 }
 
