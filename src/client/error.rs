@@ -311,15 +311,15 @@ pub enum ShellError {
     /// `COMMIT` of an aborted transaction.
     #[error("cannot commit - the transaction was aborted")]
     CommitAborted,
-    /// The cluster rejected a row of a CSV file.
-    #[error("{}, line {line}: {message}; {imported} rows were imported", file.display())]
+    /// A row of a CSV file is malformed, or the cluster rejected it.
+    #[error("{}, line {line}: {error}; {imported} rows were imported", file.display())]
     CsvRow {
         /// The CSV file.
         file: PathBuf,
         /// The line number of the row, starting at 1.
         line: u64,
-        /// The error that the node reported.
-        message: String,
+        /// What is wrong with the row.
+        error: CsvError,
         /// The number of rows that earlier batches committed, or that the open transaction got.
         imported: usize,
     },
@@ -397,6 +397,31 @@ pub enum ShellError {
     /// No dot command has this name, or several start with it.
     #[error("unknown or ambiguous command {0}; enter .help for a list")]
     UnknownCommand(String),
+}
+
+/// Why a row of a CSV file cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum CsvError {
+    /// The row does not have one field for each column.
+    #[error("expected {expected} fields but found {found}; check the separator and the quotes")]
+    FieldCount {
+        /// The number of columns.
+        expected: usize,
+        /// The number of fields.
+        found: usize,
+    },
+    /// The file ends inside a quoted field.
+    #[error("a quoted field has no closing quote")]
+    Unterminated,
+    /// A field is not valid UTF-8.
+    #[error("the text is not UTF-8; convert the file first")]
+    NotUtf8,
+    /// The file cannot be read.
+    #[error("{0}")]
+    Read(io::Error),
+    /// The node reported this error.
+    #[error("{0}")]
+    Rejected(String),
 }
 
 impl ClientError {

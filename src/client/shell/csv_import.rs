@@ -2,19 +2,20 @@
 //! batch commits on its own.
 //!
 //! As in `sqlite3`, a missing table is created with TEXT columns named by the first line. If the
-//! table exists, the first line is imported as data. Short rows are padded with NULL.
+//! table exists, the first line is imported as data. Each row must have one field for each
+//! column. A regular file is checked first, so that a malformed one imports nothing.
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
-use csv::{ReaderBuilder, StringRecord};
+use csv::{ByteRecord, ReaderBuilder, StringRecord};
 use serde_json::{Value, json};
 
 use super::session::Session;
 use super::syntax::{identifier, literal};
 use super::transaction::State;
-use crate::error::{ClientError, ShellError};
+use crate::error::{ClientError, CsvError, ShellError};
 use crate::output::note;
 use crate::transfer;
 
@@ -27,47 +28,132 @@ pub(super) struct Import<'a> {
     pub(super) skip: usize,
 }
 
+/// The fields of a row, and the number of its first line.
+struct Row {
+    line: u64,
+    fields: StringRecord,
+}
+
+/// Gives the CSV parser one line at a time. The parser itself reports no unterminated quote, and
+/// its line numbers are wrong after CRLF or a blank line.
+struct Lines<R> {
+    file: R,
+    /// The number of the line that was read last.
+    line: u64,
+    is_in_line: bool,
+    has_ended: bool,
+}
+
+impl<R: BufRead> Read for Lines<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut lines = self.file.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
+        let length = lines.next().unwrap_or_default().read(buffer)?;
+        self.file.consume(length);
+        self.line += u64::from(!self.is_in_line);
+        self.is_in_line = !buffer[..length].ends_with(b"\n");
+        self.has_ended = length == 0;
+        Ok(length)
+    }
+}
+
 impl Import<'_> {
     /// Imports the rows, and prints their count.
     ///
     /// # Errors
-    /// The file cannot be read, or a batch failed. Earlier batches remain committed.
+    /// The file cannot be read or is malformed, or a batch failed. Earlier batches remain
+    /// committed.
     pub(super) fn run(&self, session: &mut Session) -> Result<(), ClientError> {
-        let file = File::open(self.file).map_err(ClientError::file(self.file))?;
-        let bytes = file.metadata().map_err(ClientError::file(self.file))?.len();
-        let bar = transfer::bar(Some(bytes));
-        let sent = self.send_all(session, bar.wrap_read(file));
+        let mut file = File::open(self.file).map_err(ClientError::file(self.file))?;
+        let metadata = file.metadata().map_err(ClientError::file(self.file))?;
+        let width = columns(session, self.table)?;
+        if metadata.is_file() {
+            for row in self.rows(&file, width) {
+                row.map_err(|(line, error)| self.error(line, error, 0))?;
+            }
+            file.rewind().map_err(ClientError::file(self.file))?;
+        }
+        let bar = transfer::bar(Some(metadata.len()));
+        let sent = self.send_all(session, bar.wrap_read(file), width);
         bar.finish_and_clear();
         // Printed on stderr, because scripts parse stdout as query results.
         note(format!("Imported {} rows into {}", sent?, self.table));
         Ok(())
     }
 
-    fn send_all(&self, session: &mut Session, file: impl Read) -> Result<usize, ClientError> {
-        let unreadable = |error: csv::Error| ClientError::File {
-            file: self.file.to_owned(),
-            source: error.into(),
-        };
-        let mut format = ReaderBuilder::new();
-        let format = format
+    /// Parses rows of `width` fields, or of as many as the first has. An error comes with its line.
+    fn rows(
+        &self,
+        file: impl Read,
+        mut width: Option<usize>,
+    ) -> impl Iterator<Item = Result<Row, (u64, CsvError)>> {
+        let mut reader = ReaderBuilder::new()
             .delimiter(self.separator)
             .has_headers(false)
-            .flexible(true);
-        let mut records = format.from_reader(file).into_records().skip(self.skip);
-        let mut width = columns(session, self.table)?;
-        if width == 0 {
-            let headers = records.next().unwrap_or_else(|| Ok(StringRecord::new()));
-            let headers = headers.map_err(unreadable)?;
-            self.create_table(session, &headers)?;
-            width = headers.len();
-        }
+            .flexible(true)
+            .from_reader(Lines {
+                // With this newline, only an open quote makes a row reach the end of the input.
+                file: BufReader::new(file.chain(&b"\n"[..])),
+                line: 0,
+                is_in_line: false,
+                has_ended: false,
+            });
+        let records = std::iter::from_fn(move || {
+            let mut record = ByteRecord::new();
+            let read = reader.read_byte_record(&mut record);
+            let lines = reader.get_ref();
+            let newlines = record.as_slice().split(|byte| *byte == b'\n').count() - 1;
+            let line = lines.line.saturating_sub(newlines as u64);
+            match read {
+                Ok(false) => None,
+                Ok(true) if lines.has_ended => Some(Err((line, CsvError::Unterminated))),
+                Ok(true) => Some(Ok((line, record))),
+                Err(error) => Some(Err((line, CsvError::Read(error.into())))),
+            }
+        });
+        records.skip(self.skip).map(move |record| {
+            let (line, record) = record?;
+            let (expected, found) = (*width.get_or_insert(record.len()), record.len());
+            if found != expected {
+                return Err((line, CsvError::FieldCount { expected, found }));
+            }
+            let fields = StringRecord::from_byte_record(record);
+            let fields = fields.map_err(|_| (line, CsvError::NotUtf8))?;
+            Ok(Row { line, fields })
+        })
+    }
+
+    fn error(&self, line: u64, error: CsvError, imported: usize) -> ClientError {
+        ClientError::Shell(ShellError::CsvRow {
+            file: self.file.to_owned(),
+            line,
+            error,
+            imported,
+        })
+    }
+
+    fn send_all(
+        &self,
+        session: &mut Session,
+        file: impl Read,
+        width: Option<usize>,
+    ) -> Result<usize, ClientError> {
+        let mut rows = self.rows(file, width);
+        let width = if let Some(width) = width {
+            width
+        } else {
+            let empty = || ShellError::EmptyCsv(self.file.to_owned());
+            let headers = rows.next().ok_or_else(empty)?;
+            let headers = headers.map_err(|(line, error)| self.error(line, error, 0))?;
+            self.create_table(session, &headers.fields)?;
+            headers.fields.len()
+        };
         let mut batch = Vec::new();
         let mut sent = 0;
         let mut batch_bytes = 0;
-        for record in records {
-            let record = record.map_err(unreadable)?;
-            batch_bytes += record.as_slice().len();
-            batch.push(record);
+        for row in rows {
+            let row = row.map_err(|(line, error)| self.error(line, error, sent))?;
+            batch_bytes += row.fields.as_slice().len();
+            batch.push(row);
             if (batch.len() + 1) * width > PARAMETERS_MAX || batch_bytes > BATCH_BYTES {
                 self.send(session, &batch, width, sent)?;
                 sent += batch.len();
@@ -84,9 +170,6 @@ impl Import<'_> {
         session: &mut Session,
         headers: &StringRecord,
     ) -> Result<(), ClientError> {
-        if headers.is_empty() {
-            return Err(ShellError::EmptyCsv(self.file.to_owned()).into());
-        }
         let columns = headers.iter().map(|header| identifier(header) + " TEXT");
         let columns: Vec<_> = columns.collect();
         let table = identifier(self.table);
@@ -103,7 +186,7 @@ impl Import<'_> {
     fn send(
         &self,
         session: &mut Session,
-        batch: &[StringRecord],
+        batch: &[Row],
         width: usize,
         sent: usize,
     ) -> Result<(), ClientError> {
@@ -112,13 +195,10 @@ impl Import<'_> {
         }
         let table = identifier(self.table);
         let row = format!("({})", vec!["?"; width].join(","));
-        let insert = |rows: &[StringRecord]| -> Value {
+        let insert = |rows: &[Row]| -> Value {
             let placeholders = vec![row.as_str(); rows.len()].join(",");
             let text = json!(format!("INSERT INTO {table} VALUES{placeholders}"));
-            let value = |row, column| json!(StringRecord::get(row, column));
-            let values = rows
-                .iter()
-                .flat_map(|row| (0..width).map(move |at| value(row, at)));
+            let values = rows.iter().flat_map(|row| &row.fields).map(Value::from);
             std::iter::once(text).chain(values).collect()
         };
         let is_autocommit = session.state() == State::Autocommit;
@@ -130,22 +210,18 @@ impl Import<'_> {
         let Some((number, message)) = errors(&response).next() else {
             return Ok(());
         };
-        let line = batch[number].position().map_or(0, csv::Position::line);
-        Err(ClientError::Shell(ShellError::CsvRow {
-            file: self.file.to_owned(),
-            line,
-            message: message.to_owned(),
-            imported: if is_autocommit { sent } else { sent + number },
-        }))
+        let error = CsvError::Rejected(message.to_owned());
+        let imported = if is_autocommit { sent } else { sent + number };
+        Err(self.error(batch[number].line, error, imported))
     }
 }
 
-/// Returns the number of columns of a table, or 0 if the table does not exist.
-fn columns(session: &mut Session, table: &str) -> Result<usize, ClientError> {
+/// Returns the number of columns of a table, unless the table does not exist.
+fn columns(session: &mut Session, table: &str) -> Result<Option<usize>, ClientError> {
     let count = format!("SELECT count(*) FROM pragma_table_info({})", literal(table));
     let rows = session.query(&count)?;
     let count = rows.first().and_then(|row| row[0].as_u64()).unwrap_or(0);
-    Ok(usize::try_from(count).unwrap_or(usize::MAX))
+    Ok(usize::try_from(count).ok().filter(|count| *count > 0))
 }
 
 /// The errors in a response, each with the index of its statement.

@@ -139,10 +139,10 @@ fn errors_are_reported_and_transactions_roll_back() {
 
     let dir = scratch::on_disk();
     let file = dir.path().join("rows.csv");
-    std::fs::write(&file, "a,b\n1,\"x\ny\"\n2\n").unwrap();
+    std::fs::write(&file, "a,b\n1,\"x\ny\"\n\n2,").unwrap();
     let import = format!(".import '{}' made", file.display());
     let imported = shell(&["-csv", &import, "SELECT b, a FROM made", ".schema made"]);
-    let expected = b"\"x\ny\",1\n,2\nCREATE TABLE made(a TEXT, b TEXT);\n";
+    let expected = b"\"x\ny\",1\n\"\",2\nCREATE TABLE made(a TEXT, b TEXT);\n";
     assert_eq!(
         String::from_utf8_lossy(&imported.stdout),
         String::from_utf8_lossy(expected)
@@ -155,6 +155,28 @@ fn errors_are_reported_and_transactions_roll_back() {
         "{}",
         error(&rejected)
     );
+
+    // The malformed row follows more than one batch, and a row of two lines.
+    for (newline, table) in [("\n", "made"), ("\r\n", "missing")] {
+        let start = format!("{}\"x\ny\",1\n\n", "a,b\n".repeat(16_000)).replace('\n', newline);
+        for (row, problem) in [
+            (&b"1,2,3"[..], "expected 2 fields but found 3"),
+            (b"1,\"x\ny\",\n1,2\n", "expected 2 fields but found 3"),
+            (b"1\n1,2\n", "expected 2 fields but found 1"),
+            (b"1,\"x\n1,2\n", "a quoted field has no closing quote"),
+            (b"1,\"x", "a quoted field has no closing quote"),
+            (b"1,\xe9\n", "the text is not UTF-8"),
+        ] {
+            std::fs::write(&file, [start.as_bytes(), row].concat()).unwrap();
+            let message = error(&shell(&[&import.replace("made", table)]));
+            assert!(
+                message.contains(&format!("line 16004: {problem}")),
+                "{message}"
+            );
+        }
+    }
+    let unchanged = shell(&["SELECT count(*) FROM made", ".schema missing"]);
+    assert_eq!(unchanged.stdout, b"2\n");
 }
 
 #[test]
