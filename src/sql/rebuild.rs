@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, ffi};
 
@@ -15,7 +16,7 @@ use super::pragmas::{self, Treatment};
 use super::private;
 use super::run_time::time_limit_exceeded;
 use super::schema::{prepare, run_with, strings};
-use super::script::Script;
+use super::script::{Script, has_strict_quotes};
 use super::shadow_dependents;
 use super::temporary;
 use super::tokens::{self, Keyword};
@@ -55,6 +56,8 @@ pub fn build(
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
+        let is_strict = has_strict_quotes(&statement.sql);
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, !is_strict)?;
         run_statement(&connection, &statement.sql, &statement.parameters).map_err(
             |failure: Failure| {
                 let sql: String = statement

@@ -15,6 +15,7 @@ use super::long_literals;
 use super::pragmas::{self, is_on};
 use super::schema::prepare;
 use super::splitter::Splitter;
+use super::statement::{QUOTES_HINT, SQLITE_QUOTES_HINT};
 use super::tokens::{self, Keyword, Tokens};
 use super::validate::ValidationError;
 use super::values::Statement;
@@ -110,18 +111,39 @@ impl Script {
             let changes_rows = keyword.may_change_rows();
             summary.enforces_foreign_keys |=
                 foreign_keys && (changes_rows || keyword == Keyword::Define);
-            in_transaction = if foreign_keys && changes_rows {
-                with_foreign_key_actions(connection, || execute(&statement))?;
-                in_transaction
+            let result = if foreign_keys && changes_rows {
+                with_foreign_key_actions(connection, || execute(&statement))
+                    .map(|()| in_transaction)
             } else {
-                execute(&statement)?
+                execute(&statement)
             };
+            in_transaction = result.map_err(|failure| {
+                let message = failure.message.replace(SQLITE_QUOTES_HINT, QUOTES_HINT);
+                Failure::new(failure.code, message)
+            })?;
         }
         if in_transaction {
             return Err(Failure::new(ffi::SQLITE_ERROR, UNTERMINATED));
         }
         Ok(summary)
     }
+}
+
+/// Whether an unknown name in double quotes is an error in this statement of a script, and not a
+/// string. It is in a statement that reads rows, where it may be a mistyped column. Definitions and
+/// `INSERT ... VALUES`, of which dumps consist, accept such strings.
+pub(super) fn has_strict_quotes(sql: &str) -> bool {
+    let find = |words: &[&'static str]| {
+        Tokens::new(sql).find_map(|token| words.iter().copied().find(|word| token.is_word(word)))
+    };
+    // Without double quotes of its own, a statement can use the old views and triggers that do.
+    sql.contains('"')
+        && match tokens::keyword(sql) {
+            Keyword::Define | Keyword::DefineVirtual => {
+                find(&["TABLE", "VIEW", "TRIGGER"]) == Some("TABLE") && find(&["SELECT"]).is_some()
+            }
+            _ => find(&["SELECT", "UPDATE", "DELETE"]).is_some(),
+        }
 }
 
 /// Runs a statement with cascades and the other foreign key actions, ignoring violations.

@@ -50,10 +50,10 @@ use super::wide_calls;
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
 
 /// SQLite has no code for this error. Its advice would turn a mistyped column into a string.
-const SQLITE_QUOTES_HINT: &str = "should this be a string literal in single-quotes?";
-const QUOTES_HINT: &str = "is the column's name mistyped? A string needs single quotes. If the SQL \
-    cannot be changed, allow double-quoted strings in the shell (.dbconfig dqs on), in the \
-    console, or for libSQL's clients (-libsql-double-quoted-strings)";
+pub(crate) const SQLITE_QUOTES_HINT: &str = "should this be a string literal in single-quotes?";
+pub(crate) const QUOTES_HINT: &str = "is the column's name mistyped? A string needs single quotes. \
+    If the SQL cannot be changed, allow double-quoted strings in the shell (.dbconfig dqs on), in \
+    the console, or for libSQL's clients (-libsql-double-quoted-strings)";
 
 /// The options under which a text runs.
 #[derive(Clone, Copy, Debug)]

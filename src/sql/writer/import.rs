@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::patterns::Lengths;
 use crate::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
-use crate::script::{Script, Summary};
+use crate::script::{Script, Summary, has_strict_quotes};
 use crate::statement::{Executor, Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
 use crate::tokens::{self, Keyword};
@@ -141,16 +141,23 @@ fn apply_script(
             return Err(cancelled());
         }
         let sql = &statement.sql;
+        let scope = Scope {
+            has_strict_quotes: has_strict_quotes(sql),
+            ..SCOPE
+        };
         let sql_bytes_max = executor.limits.sql_bytes_max;
         let is_long = i32::try_from(statement.weight()).is_ok_and(|bytes| bytes > sql_bytes_max);
         if is_long && tokens::keyword(sql) == Keyword::Change {
+            executor
+                .settings
+                .set_strict_quotes(connection, scope.has_strict_quotes)?;
             apply_long_statement(executor, connection, statement)?;
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
         // A failure rolls back the whole load anyway.
         executor.may_abort = true;
-        let (outcome, failure) = executor.run(connection, statement, SCOPE, &mut space);
+        let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
         // The reply to a forwarded load cannot carry spilled rows.

@@ -81,6 +81,50 @@ fn failed_sql_load_changes_nothing() {
 }
 
 #[test]
+fn mistyped_column_in_double_quotes_loads_nothing() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let node = Node::of(&cluster, 0);
+    let old = r#"CREATE TABLE s(title UNIQUE DEFAULT "new" CHECK(title != "none"),
+            parent REFERENCES s(title) ON DELETE CASCADE, label AS (title || "!"));
+        CREATE INDEX i ON s(title) WHERE title != "old";
+        CREATE VIEW v AS SELECT rowid AS id, title || "?" AS question FROM s;
+        CREATE VIRTUAL TABLE words USING fts5(question, content="v", content_rowid="id");
+        CREATE TABLE log(a);
+        CREATE TRIGGER g AFTER INSERT ON s BEGIN INSERT INTO log SELECT "added"; END;
+        INSERT INTO "s"(title) VALUES("keep");
+        INSERT INTO s(title) SELECT question FROM v;
+        INSERT INTO "words"("words") VALUES('rebuild');
+        UPDATE "log" SET "a" = "a" || '.';
+        ALTER TABLE "log" RENAME TO "history";"#;
+    node.load("", old).unwrap();
+    let dump = node.dump();
+    for query in ["", "replace", "tables=s"] {
+        let start = if query.is_empty() { "" } else { &dump };
+        for mistyped in [
+            r#"DELETE FROM s WHERE "titel" != 'keep'"#,
+            r#"UPDATE s SET title = "titel" || rowid"#,
+            r#"WITH c AS (VALUES(1)) DELETE FROM s WHERE "titel" NOT IN c"#,
+            r#"INSERT INTO history SELECT "titel" FROM s"#,
+            r#"INSERT INTO history VALUES((SELECT "titel" FROM s))"#,
+            r#"INSERT INTO s(title) VALUES('keep') ON CONFLICT DO UPDATE SET title = "titel""#,
+            r#"CREATE TEMP TABLE copy AS SELECT "titel" FROM s"#,
+        ] {
+            let script = format!("{start} DROP TRIGGER g; {mistyped};");
+            let error = node.load(query, script).unwrap_err();
+            assert_contains(&error, "is the column's name mistyped?");
+            assert_eq!(node.dump(), dump, "{query}: {mistyped}");
+        }
+    }
+    // rqlite's API still accepts such strings.
+    node.execute(r#"DROP TABLE words; DROP VIEW v; DROP TABLE s; DELETE FROM history WHERE "a b""#);
+    node.execute("DROP TABLE history");
+    for query in ["", "replace"] {
+        node.load(query, &dump).unwrap();
+        assert_eq!(node.dump(), dump);
+    }
+}
+
+#[test]
 fn foreign_keys_are_checked_at_the_end() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
     let node = Node::of(&cluster, 0);
