@@ -152,7 +152,7 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The groups of the soak. They are sized to take about an hour on two slow cores.
-const SOAK: [&str; 13] = [
+const SOAK: [&str; 14] = [
     "drill",
     "torture",
     "mount-torture",
@@ -162,6 +162,7 @@ const SOAK: [&str; 13] = [
     "long-simulation",
     "database-simulation",
     "sql-logic",
+    "sqlite-suite",
     "fuzz",
     MUTANTS,
     NEW_SEEDS,
@@ -194,6 +195,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly mixed_architectures::",
     "nightly mixed_load::",
     "nightly sql_logic::",
+    "nightly sqlite_suite::",
     "nightly mounted_applications::",
     "nightly mount_torture::four_programs",
     "nightly openapi::",
@@ -232,6 +234,13 @@ const GROUPS: &[Group] = &[
         minutes: 2,
         tests: &["nightly sql_logic::"],
         sizes: "WAL_STATEMENTS=60000",
+    },
+    Group {
+        name: "sqlite-suite",
+        parts: 1,
+        minutes: 7,
+        tests: &["nightly sqlite_suite::"],
+        sizes: "WAL_SQLITE_FILES=150",
     },
     Group {
         name: "mount-data",

@@ -28,5 +28,6 @@ mod orms;
 mod porcupine;
 mod power_cuts;
 mod sql_logic;
+mod sqlite_suite;
 mod torture;
 mod transactions;
