@@ -32,15 +32,14 @@ impl Failure {
         self.code & 0xff == ffi::SQLITE_ERROR
     }
 
-    /// Whether a conflict clause decides what remains of the failed INSERT, UPDATE or DELETE. The
-    /// type check of a STRICT table has a constraint's code too, but no such clause.
+    /// Whether a conflict clause decides what remains of the failed INSERT, UPDATE or DELETE. None
+    /// applies to a foreign key, or to the type check of a STRICT table.
     pub(crate) const fn is_ordinary_constraint(&self) -> bool {
         matches!(
             self.code,
             // Virtual tables report no extended code.
             ffi::SQLITE_CONSTRAINT
                 | ffi::SQLITE_CONSTRAINT_CHECK
-                | ffi::SQLITE_CONSTRAINT_FOREIGNKEY
                 | ffi::SQLITE_CONSTRAINT_NOTNULL
                 | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
                 | ffi::SQLITE_CONSTRAINT_ROWID

@@ -21,6 +21,7 @@ use crate::patterns::{self, Lengths};
 use crate::raw::Prepared;
 use crate::result_rows::{self, RowFormat};
 use crate::result_space::ResultSpace;
+use crate::tokens::Keyword;
 use crate::values::{Statement, StatementResult};
 use crate::{functions, parameters};
 
@@ -73,13 +74,18 @@ pub(super) fn run(
         opened.inspect_err(|_| run.prepared.reset())?;
     }
     let before = run.executor.counters.current();
+    let total_changes = connection.total_changes();
     let result = run.attempts(undo, rows, space);
-    // A cached statement that no longer compiles has not run, so the connection's counters may
-    // belong to a statement that was rolled back.
-    if !run.executor.was_read
-        && single.keyword.sets_counters()
-        && (result.is_ok() || !single.is_cached || run.compiles())
-    {
+    // Otherwise the connection's counters belong to another request, or to undone work.
+    let has_set_counters = match single.keyword {
+        _ if run.executor.was_read => false,
+        // A cached statement that no longer compiles has not run.
+        Keyword::Change | Keyword::With => result.is_ok() || !single.is_cached || run.compiles(),
+        // rqlite reports the counters of the statements that a module runs.
+        Keyword::DefineVirtual => connection.total_changes() != total_changes,
+        _ => false,
+    };
+    if has_set_counters {
         run.executor.counters.record(connection);
     }
     run.executor.guard.set_mode(Mode::Server);

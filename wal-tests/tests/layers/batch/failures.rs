@@ -1,11 +1,13 @@
 //! A failed or repeated write leaves what plain SQLite would leave, wherever it runs. The generator
 //! in `random` looks for further cases.
 
+use std::sync::Arc;
+
 use rusqlite::Connection;
 use rusqlite::types::Value;
 use sql::{Limits, RqliteProgram, StatementResult, WriterOptions};
 
-use super::fixture::{Fixture, execute, failed, relaxed_options, results, transaction};
+use super::fixture::{Fixture, execute, failed, relaxed_options, results, transaction, written};
 
 /// The rows of every table, and the verdict of the integrity check.
 fn content(connection: &Connection) -> Vec<Vec<Vec<Value>>> {
@@ -85,6 +87,29 @@ fn failed_write_is_undone_like_in_sqlite() {
     ] {
         assert_like_sqlite_anywhere(&relaxed_options(), schema, write);
     }
+}
+
+#[test]
+fn foreign_key_failure_that_sqlite_does_not_foresee_is_undone() {
+    let options = WriterOptions {
+        foreign_keys: Arc::new(true.into()),
+        ..relaxed_options()
+    };
+    // SQLite assumes that a cascade leaves no violation.
+    let schema = "PRAGMA foreign_keys=ON; CREATE TABLE parent(id INTEGER PRIMARY KEY);
+        CREATE TABLE child(parent REFERENCES parent ON DELETE CASCADE);
+        CREATE TRIGGER keep BEFORE DELETE ON child BEGIN SELECT RAISE(IGNORE); END;
+        INSERT INTO parent VALUES (1), (2); INSERT INTO child VALUES (2)";
+    assert_like_sqlite_anywhere(&options, schema, "DELETE FROM parent");
+}
+
+#[test]
+fn failed_definition_reports_no_counters_of_other_work() {
+    let mut fixture = Fixture::plain("CREATE TABLE t(x)");
+    let undone = ["BEGIN", "INSERT INTO t VALUES (1), (2)", "ROLLBACK"];
+    let failing = ["CREATE VIRTUAL TABLE v USING missing", "CREATE TABLE u(x)"];
+    let replies = fixture.run(&[execute(&undone), execute(&failing)]);
+    assert_eq!(results(&replies[1])[1], written(0, 0));
 }
 
 #[test]
