@@ -125,7 +125,7 @@ impl SchemaCatalog {
             ..Self::default()
         };
         let shadows = shadow_tables(connection, "main")?;
-        let query = "SELECT type, name, tbl_name, sql FROM main.sqlite_schema";
+        let query = "SELECT type, name, tbl_name, sql FROM main.sqlite_schema ORDER BY rowid";
         each_row(connection, query, |row| {
             let [kind, name, owner, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));
             if is_internal(&name) {

@@ -11,7 +11,7 @@ use super::record::{RecordWriter, ResetReason};
 use super::recorder::{Capture, Recording};
 use crate::failure::Failure;
 use crate::raw::{self, Prepared};
-use crate::schema::{each_row, identifier, prepare};
+use crate::schema::{each_row, identifier, prepare, strings};
 use crate::statement_cache::StatementCache;
 use crate::tokens::Keyword;
 use crate::values::Value;
@@ -207,7 +207,10 @@ impl Tracker {
     fn record_rows(&self, connection: &Connection, table: &Arc<Table>) -> Result<(), Failure> {
         let name = identifier(&table.layout.name);
         let mut rowid = 0;
-        each_row(connection, format!("SELECT * FROM main.{name}"), |row| {
+        // ORDER BY would need a name for the rowid, and the columns can have all of them.
+        let is_reversed = strings(connection, "PRAGMA reverse_unordered_selects", &[])? == ["1"];
+        connection.execute_batch("PRAGMA reverse_unordered_selects=OFF")?;
+        let recorded = each_row(connection, format!("SELECT * FROM main.{name}"), |row| {
             let values: Vec<_> = (0..row.column_count())
                 .map(|column| borrow(row.value_ref(column)))
                 .collect();
@@ -222,7 +225,9 @@ impl Tracker {
                 .recorder()
                 .write(|transaction| transaction.row(table, None, Some((rowid, &value))));
             self.check()
-        })
+        });
+        connection.pragma_update(None, "reverse_unordered_selects", is_reversed)?;
+        recorded
     }
 
     /// Fails if the open transaction must not commit, because some of its changes are missing.
