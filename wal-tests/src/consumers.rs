@@ -6,7 +6,7 @@ mod mirror;
 mod restores;
 mod subscriber;
 
-pub use http::Consumers;
+pub use http::{Consumers, decode_event};
 pub use mirror::Mirror;
 pub use restores::Restores;
 pub use subscriber::Subscriber;

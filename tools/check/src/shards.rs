@@ -152,12 +152,13 @@ pub fn is_nightly_only(test: &Test) -> bool {
 /// The test program that contains the nightly tests.
 pub const NIGHTLY_PROGRAM: &str = "nightly";
 /// The groups of the soak. They are sized to take about an hour on two slow cores.
-const SOAK: [&str; 14] = [
+const SOAK: [&str; 15] = [
     "drill",
     "torture",
     "mount-torture",
     "database-torture",
     "power",
+    "differential",
     "simulation",
     "long-simulation",
     "database-simulation",
@@ -330,11 +331,16 @@ const GROUPS: &[Group] = &[
         minutes: 6,
         tests: &[
             "nightly transactions::",
-            "process transactions::differential::random_sessions",
             "process hrana::cursor::endless_result",
         ],
-        sizes: "WAL_TRANSACTIONS=3000 WAL_TRANSACTION_CLIENTS=32 WAL_REQUESTS=1500 \
-                WAL_CURSOR_MIB=2048",
+        sizes: "WAL_TRANSACTIONS=3000 WAL_TRANSACTION_CLIENTS=32 WAL_CURSOR_MIB=2048",
+    },
+    Group {
+        name: "differential",
+        parts: 1,
+        minutes: 4,
+        tests: &["process transactions::differential::"],
+        sizes: "WAL_REQUESTS=3000",
     },
     Group {
         name: "changes",

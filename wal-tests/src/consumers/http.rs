@@ -194,7 +194,8 @@ impl Worker {
                 self.subscriber.advance(position);
             } else {
                 let index = number(&event["source"]["index"]);
-                self.subscriber.apply(index, &change(&event), position);
+                self.subscriber
+                    .apply(index, &decode_event(&event), position);
             }
         }
     }
@@ -209,8 +210,13 @@ impl Worker {
     }
 }
 
-/// Decodes an event of the feed.
-fn change(event: &Json) -> Change {
+/// Decodes a row event or a schema event of the feed.
+///
+/// # Panics
+///
+/// If the event is of another kind, or is malformed.
+#[must_use]
+pub fn decode_event(event: &Json) -> Change {
     match text(&event["op"]) {
         "c" | "u" | "d" => {}
         // The mirror uses only the statement.
@@ -260,7 +266,10 @@ fn change(event: &Json) -> Change {
 fn value(value: &Json) -> Value {
     match value {
         Json::Null => Value::Null,
-        Json::Number(number) => Value::Integer(number.as_i64().expect("not an integer")),
+        Json::Number(number) => match number.as_i64() {
+            Some(integer) => Value::Integer(integer),
+            None => Value::Real(number.as_f64().expect("not a number")),
+        },
         Json::String(text) => Value::Text(text.clone().into_bytes()),
         _ => Value::Blob(
             STANDARD

@@ -35,7 +35,10 @@ impl Mirror {
                 .expect("unknown setting");
         }
         database.set_prepared_statement_cache_capacity(64);
-        database.execute_batch("BEGIN").expect("failed to begin");
+        // A client can store rows that violate a CHECK.
+        database
+            .execute_batch("PRAGMA ignore_check_constraints = ON; BEGIN")
+            .expect("failed to begin");
         Self {
             database,
             stale: BTreeSet::new(),

@@ -3,6 +3,10 @@
 //!
 //! `WAL_REQUESTS=20000` sets the number of requests.
 
+mod failures;
+mod feed;
+mod rqlite_api;
+
 use std::path::Path;
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
@@ -122,6 +126,21 @@ impl Session {
             assert!(observed == expected, "SQLite returns\n    {expected}");
         }
     }
+
+    /// Reads the whole database, and compares it with the oracle's.
+    fn check_content(&mut self, address: &str) {
+        let queries = self.oracle.content_queries();
+        let queries: Vec<&str> = queries.iter().map(String::as_str).collect();
+        let results = self.stream.execute_all(address, &queries).unwrap();
+        for (sql, result) in queries.into_iter().zip(results) {
+            let [observed, expected] = [result, self.oracle.execute(sql)].map(comparable);
+            let is_equal = observed == expected;
+            assert!(
+                is_equal,
+                "{sql}\n    {observed}\nSQLite has\n    {expected}"
+            );
+        }
+    }
 }
 
 /// A condition in the protocol's form, and its value according to the oracle.
@@ -193,6 +212,10 @@ impl<'a> Batch<'a> {
     }
 }
 
+/// SQLite opens no statement journal for this statement.
+const FAILS_AT_SECOND_ROW: &str =
+    "INSERT OR IGNORE INTO unrelated(rowid, v) VALUES(NULL, 0), ('row', 0)";
+
 /// Writes to an unrelated table once per signal, and returns the number of rows that it added.
 ///
 /// These writes share batches with the sessions' requests. They change the writer's settings and
@@ -205,6 +228,7 @@ fn unrelated_writer(addresses: &[String], signals: Receiver<()>, mut random: Ran
             ("INSERT INTO unrelated VALUES(0), (0)", 2),
             ("INSERT OR FAIL INTO unrelated VALUES(0), (NULL)", 1),
             ("INSERT OR ROLLBACK INTO unrelated VALUES(0), (NULL)", 0),
+            (FAILS_AT_SECOND_ROW, 0),
             ("PRAGMA recursive_triggers = ON", 0),
             ("CREATE TEMP TABLE scratch(other)", 0),
         ]);
@@ -213,7 +237,8 @@ fn unrelated_writer(addresses: &[String], signals: Receiver<()>, mut random: Ran
             let outcome = client.execute_sql(address, sql);
             assert!(matches!(outcome, Outcome::Completed(_)), "{outcome:?}");
         } else if let Err(error) = Stream::new().execute(address, sql) {
-            assert_eq!(error.code(), Some("SQLITE_CONSTRAINT"), "{sql}: {error:?}");
+            let is_expected = matches!(error.code(), Some("SQLITE_CONSTRAINT" | "SQLITE_MISMATCH"));
+            assert!(is_expected, "{sql}: {error:?}");
         }
         added += rows;
     }
@@ -222,10 +247,11 @@ fn unrelated_writer(addresses: &[String], signals: Receiver<()>, mut random: Ran
 
 /// Runs three sessions, which take turns between transactions. Calls `signal` before each request.
 fn run_sessions(cluster: &ProcessCluster, path: &Path, random: &mut Random, signal: impl Fn()) {
-    let requests = std::env::var("WAL_REQUESTS").map_or(300, |count| count.parse().unwrap());
+    let requests = requests();
     let mut sessions = [(); 3].map(|()| Session::open(path));
-    let schema = workload::SCHEMA.map(|sql| sessions[0].execute(sql));
-    sessions[0].check(cluster.address(0), schema.into());
+    let schema = workload::schema(random);
+    let schema = schema.iter().map(|sql| sessions[0].execute(sql)).collect();
+    sessions[0].check(cluster.address(0), schema);
     let mut current = 0;
     for number in 1..=requests {
         if sessions[current].oracle.is_autocommit() && random.chance(30) {
@@ -255,20 +281,9 @@ fn run_sessions(cluster: &ProcessCluster, path: &Path, random: &mut Random, sign
     }
 }
 
-fn assert_same_content(cluster: &ProcessCluster, path: &Path) {
-    let mut session = Session::open(path);
-    let schema = "SELECT name, type, sql FROM sqlite_schema WHERE name != 'unrelated' ORDER BY 1";
-    let mut queries = vec![schema.to_owned(), "PRAGMA user_version".to_owned()];
-    for object in session.oracle.execute(schema).unwrap().rows {
-        // The oracle does not return blobs.
-        if object[1] == "table" && object[0] != "notes_data" {
-            queries.push(format!("SELECT * FROM {}", object[0]));
-        }
-    }
-    for address in cluster.addresses() {
-        let pipeline = queries.iter().map(|sql| session.execute(sql)).collect();
-        session.check(&address, pipeline);
-    }
+/// The size of a test.
+fn requests() -> usize {
+    std::env::var("WAL_REQUESTS").map_or(300, |count| count.parse().unwrap())
 }
 
 #[test]
@@ -295,12 +310,13 @@ fn random_sessions_match_sqlite() {
         }
     });
     let added: i64 = writers.into_iter().map(|it| it.join().unwrap()).sum();
-    assert_same_content(&cluster, &path);
+    for address in cluster.addresses() {
+        Session::open(&path).check_content(&address);
+    }
     let mut connection = Connection::new(&cluster, 0);
     let count = connection.rows("SELECT count(*) FROM unrelated");
     assert_eq!(count, json!([[added]]));
-    // Rows written under `ignore_check_constraints` would fail the integrity check.
-    connection.run(&["DELETE FROM checked"]);
+    connection.run(&workload::CLEANUP);
     cluster.assert_identical();
     cluster.assert_healthy_logs();
 }

@@ -13,6 +13,7 @@ pub(super) struct Oracle {
     connection: Connection,
     /// Whether the open transaction began in an earlier request.
     is_interactive: Cell<bool>,
+    has_failed: Cell<bool>,
 }
 
 impl Oracle {
@@ -23,13 +24,24 @@ impl Oracle {
         Self {
             connection,
             is_interactive: Cell::new(false),
+            has_failed: Cell::new(false),
         }
     }
 
     pub(super) fn begin_request(&self) {
-        // Compiling alone does not always notice a schema change by another connection.
-        self.query("SELECT count(*) FROM sqlite_schema").unwrap();
+        self.refresh_schema();
         self.is_interactive.set(!self.is_autocommit());
+    }
+
+    /// Compiling alone does not always notice a schema change by another connection, or that a
+    /// failed one has been undone.
+    fn refresh_schema(&self) {
+        self.query("SELECT count(*) FROM sqlite_schema").unwrap();
+    }
+
+    /// Returns whether a statement has failed since the last call.
+    pub(super) fn take_failure(&self) -> bool {
+        self.has_failed.take()
     }
 
     pub(super) fn is_interactive(&self) -> bool {
@@ -56,6 +68,10 @@ impl Oracle {
     /// Runs a statement.
     pub(super) fn execute(&self, sql: &str) -> Result<Rows, Error> {
         let result = self.query(sql).map_err(step_error);
+        if result.is_err() {
+            self.has_failed.set(true);
+            self.refresh_schema();
+        }
         if self.is_autocommit() {
             self.is_interactive.set(false);
             // The one deliberate difference: temporary objects end with their transaction.
@@ -63,6 +79,48 @@ impl Oracle {
             self.connection.execute_batch(cleanup).unwrap();
         }
         result
+    }
+
+    /// Returns queries that together read the whole database.
+    pub(super) fn content_queries(&self) -> Vec<String> {
+        // The layout of a full-text index depends on when it was flushed.
+        let mut queries = self.strings(
+            "SELECT format('SELECT %s* FROM main.%s', iif(wr, '', 'rowid, '), name) \
+             FROM pragma_table_list WHERE schema = 'main' AND type != 'view' \
+             AND name NOT IN ('sqlite_schema', 'notes_data') AND name NOT GLOB 'words_*' ORDER BY 1",
+        );
+        let schema = "SELECT name, type, sql FROM main.sqlite_schema WHERE name != 'unrelated' \
+            ORDER BY 1";
+        queries.splice(..0, [schema, "PRAGMA user_version"].map(str::to_owned));
+        queries
+    }
+
+    /// Returns a statement for each ordinary table that stores its rows again.
+    pub(super) fn rewrites(&self) -> Vec<String> {
+        self.strings(
+            "SELECT format('UPDATE %s SET %s = %s', t.name, c.name, c.name) \
+             FROM pragma_table_list AS t, pragma_table_info(t.name) AS c \
+             WHERE t.type = 'table' AND t.name NOT GLOB 'sqlite_*' AND c.cid = 0 ORDER BY 1",
+        )
+    }
+
+    /// Asserts that a copy of the server's database has the same content and the same integrity.
+    pub(super) fn assert_equal(&self, server: &Self) {
+        let integrity = "SELECT * FROM pragma_integrity_check ORDER BY 1".to_owned();
+        for sql in [integrity].into_iter().chain(self.content_queries()) {
+            let [expected, observed] = [self, server].map(|it| json!(it.query(&sql).unwrap().rows));
+            let is_equal = observed == expected;
+            assert!(
+                is_equal,
+                "{sql}\n    {observed}\nSQLite has\n    {expected}"
+            );
+        }
+    }
+
+    fn strings(&self, sql: &str) -> Vec<String> {
+        let rows = self.query(sql).unwrap().rows;
+        let text = |row: &Vec<Value>| row[0].as_str().unwrap().to_owned();
+        rows.iter().map(text).collect()
     }
 
     fn query(&self, sql: &str) -> rusqlite::Result<Rows> {
@@ -151,6 +209,7 @@ fn step_error(error: rusqlite::Error) -> Error {
     };
     let code = match error.code {
         ErrorCode::ConstraintViolation => "SQLITE_CONSTRAINT",
+        ErrorCode::TypeMismatch => "SQLITE_MISMATCH",
         ErrorCode::Unknown => "SQLITE_ERROR",
         other => panic!("{other:?}: {message}"),
     };

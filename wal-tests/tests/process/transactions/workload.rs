@@ -1,11 +1,13 @@
-//! Random SQL for the differential test. Small value ranges make conflicts frequent.
+//! Random SQL for the differential tests. Small value ranges make conflicts frequent.
+
+mod failures;
 
 use wal_tests::seed::Random;
 
 use super::oracle::Oracle;
 
 /// Tables with every kind of constraint and conflict resolution.
-pub(super) const SCHEMA: [&str; 15] = [
+const SCHEMA: [&str; 15] = [
     "CREATE TABLE parent(id INTEGER PRIMARY KEY, name TEXT UNIQUE, score REAL)",
     "CREATE TABLE child(id INTEGER PRIMARY KEY AUTOINCREMENT, \
      parent INT REFERENCES parent ON DELETE CASCADE)",
@@ -30,7 +32,15 @@ pub(super) const SCHEMA: [&str; 15] = [
      INSERT INTO parent(name) VALUES(new.name); END",
 ];
 
-// In a template, `#` stands for a random digit and `~` for a random conflict clause.
+/// Drops the tables whose rows can violate a CHECK, because of `ignore_check_constraints`.
+pub(super) const CLEANUP: [&str; 3] = [
+    "DROP TABLE checked",
+    "DROP TABLE codes",
+    "DROP TABLE people",
+];
+
+// In a template, `#` stands for a random digit and `~` for a random conflict clause. `{x}` is the
+// value of `x`, or a run-time failure for some values.
 
 const WRITES: [&str; 27] = [
     "INSERT~ INTO parent VALUES(#, 'n#', #.5)",
@@ -77,7 +87,7 @@ const SCHEMA_CHANGES: [&str; 12] = [
     "PRAGMA user_version = #",
 ];
 
-const READS: [&str; 16] = [
+const READS: [&str; 17] = [
     "SELECT last_insert_rowid(), changes(), total_changes()",
     "SELECT changes(), total_changes(), last_insert_rowid()",
     "SELECT * FROM parent",
@@ -92,6 +102,7 @@ const READS: [&str; 16] = [
     "SELEC #",
     "EXPLAIN QUERY PLAN SELECT * FROM pairs WHERE k=#",
     "PRAGMA table_info(extra)",
+    "PRAGMA integrity_check(events)",
     "PRAGMA foreign_key_check(late_child)",
     "PRAGMA user_version",
 ];
@@ -153,6 +164,16 @@ const CONFLICT_CLAUSES: [&str; 7] = [
     " OR REPLACE",
 ];
 
+/// Returns the statements that create the tables, and a few triggers that fail.
+pub(super) fn schema(random: &mut Random) -> Vec<String> {
+    let fixed = SCHEMA
+        .into_iter()
+        .chain(failures::SCHEMA)
+        .map(str::to_owned);
+    let triggers = (0..8).map(|_| failures::create_trigger(random));
+    fixed.chain(triggers).collect()
+}
+
 /// Returns any statement. Most are valid in the oracle's current state.
 pub(super) fn statement(random: &mut Random, oracle: &Oracle) -> String {
     let templates: &[&str] = match (random.below(100), oracle.is_autocommit()) {
@@ -176,12 +197,63 @@ pub(super) fn statement(random: &mut Random, oracle: &Oracle) -> String {
 
 /// Returns a statement that reads or changes the database.
 pub(super) fn data_statement(random: &mut Random) -> String {
-    let templates: &[&str] = match random.below(100) {
-        0..55 => &WRITES,
-        55..67 => &SCHEMA_CHANGES,
-        _ => &READS,
-    };
-    expand(random, templates)
+    if random.chance(25) {
+        expand(random, &READS)
+    } else {
+        write(random)
+    }
+}
+
+/// Returns a statement that changes rows or the schema.
+fn write(random: &mut Random) -> String {
+    match random.below(100) {
+        0..32 => expand(random, &WRITES),
+        32..40 => {
+            let template = random.pick(&WRITES).replace("#)", "{#})");
+            expand(random, &[&template])
+        }
+        40..78 => fallible_write(random),
+        78..88 => expand(random, &SCHEMA_CHANGES),
+        88..94 => fallible_schema_change(random),
+        94..97 => failures::create_trigger(random),
+        _ => failures::drop_trigger(random),
+    }
+}
+
+/// Returns a write that may fail after it has changed some rows.
+pub(super) fn fallible_write(random: &mut Random) -> String {
+    expand(random, &failures::WRITES)
+}
+
+/// Returns a schema change that is likely to fail after it has begun its work.
+pub(super) fn fallible_schema_change(random: &mut Random) -> String {
+    if random.chance(45) {
+        expand(random, &failures::ALTERATIONS)
+    } else {
+        expand(random, &failures::SCHEMA_CHANGES)
+    }
+}
+
+/// Returns a write whose effect does not depend on the change counters of its connection.
+pub(super) fn write_without_counters(random: &mut Random) -> String {
+    if random.chance(8) {
+        return expand(random, &failures::FULL_TEXT_WRITES);
+    }
+    loop {
+        let sql = write(random);
+        if !sql.contains("changes()") && !sql.contains("last_insert_rowid()") {
+            return sql;
+        }
+    }
+}
+
+/// Returns a write for rqlite's API. Only there does DROP TABLE run foreign key actions, and fail.
+pub(super) fn rqlite_write(random: &mut Random) -> String {
+    match random.below(100) {
+        0 => "DROP TABLE owners".to_owned(),
+        1 => "VACUUM".to_owned(),
+        _ => write_without_counters(random),
+    }
 }
 
 /// Returns a statement that starts a transaction.
@@ -195,6 +267,10 @@ fn expand(random: &mut Random, templates: &[&str]) -> String {
         match character {
             '#' => sql.push_str(&random.below(9).to_string()),
             '~' => sql.push_str(random.pick(&CONFLICT_CLAUSES)),
+            '}' => {
+                let value = sql.split_off(sql.rfind('{').unwrap());
+                sql.push_str(&failures::fallible(random, &value[1..]));
+            }
             other => sql.push(other),
         }
     }
