@@ -308,13 +308,6 @@ impl Guard {
         *self.session_changes.lock() = changes;
     }
 
-    /// Leaves the rows that the running statement has changed so far out of its session's counts.
-    pub(crate) fn restart_session_changes(&self, connection: &Connection) {
-        if let Some(changes) = &mut *self.session_changes.lock() {
-            changes.restart(connection);
-        }
-    }
-
     /// The number of rows that the last statement of the session has changed, also in triggers.
     pub(crate) fn session_rows_changed(&self, connection: &Connection) -> i64 {
         let changes = *self.session_changes.lock();

@@ -100,11 +100,12 @@ impl ClientTransaction {
     /// Emulates ROLLBACK.
     pub(crate) fn rollback(
         &mut self,
+        connection: &Connection,
         control: &mut Control,
         counters: &mut CounterTracker,
     ) -> Result<(), Failure> {
         self.require_open()?;
-        self.undo(control, counters, 0)
+        self.undo(connection, control, counters, 0)
     }
 
     /// Returns the level that RELEASE or ROLLBACK TO refers to, or `None` for SAVEPOINT.
@@ -183,12 +184,13 @@ impl ClientTransaction {
     /// open.
     pub(crate) fn rollback_to(
         &mut self,
+        connection: &Connection,
         control: &mut Control,
         counters: &mut CounterTracker,
         level: usize,
     ) -> Result<(), Failure> {
-        self.undo(control, counters, level + 1)?;
-        control.rollback_to_savepoint()?;
+        self.undo(connection, control, counters, level + 1)?;
+        control.rollback_to_savepoint(connection)?;
         if let Some(level) = self.levels.last() {
             counters.restore(level.before);
         }
@@ -239,7 +241,7 @@ impl ClientTransaction {
         down_to: usize,
     ) -> Result<(), Failure> {
         if !connection.is_autocommit() {
-            return self.undo(control, counters, down_to);
+            return self.undo(connection, control, counters, down_to);
         }
         // SQLite has rolled back already: there is no savepoint left to undo.
         if let Some(level) = self.levels.first() {
@@ -252,13 +254,14 @@ impl ClientTransaction {
 
     fn undo(
         &mut self,
+        connection: &Connection,
         control: &mut Control,
         counters: &mut CounterTracker,
         down_to: usize,
     ) -> Result<(), Failure> {
         while let Some(level) = self.levels.get(down_to..).and_then(<[Level]>::last) {
             if level.has_savepoint {
-                control.undo_savepoint()?;
+                control.undo_savepoint(connection)?;
             }
             counters.restore(level.before);
             self.pop();

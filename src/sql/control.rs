@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 use std::sync::Arc;
 
+use mutants::Bug;
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::{Guard, Mode};
@@ -28,20 +29,23 @@ pub(crate) struct Control {
     /// Follows the transactions and savepoints below.
     pub(crate) schema_log: SchemaLog,
     pub(crate) parsed_schema: ParsedSchema,
+    /// Whether the schema has been discarded since the flag was cleared.
+    pub(crate) has_discarded_schema: bool,
 }
 
 /// How the schema and the statistics in the connection's memory relate to those of the database.
 ///
 /// SQLite compares only the schema cookie, which does not identify a schema: after a change that
-/// was undone, another node can commit a different one with the same cookie.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+/// was undone, another node can commit a different one with the same cookie. Unless they have been
+/// committed, they are therefore discarded at each rollback, and before the next transaction.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum ParsedSchema {
     /// They have been committed.
     Committed,
-    /// They have changes of a transaction that has not committed.
-    Uncommitted,
-    /// They must be discarded even if that transaction commits.
-    Suspect,
+    /// A statement or another node may have changed them since they were loaded.
+    Changed,
+    /// They have been discarded since the last change, which is not committed yet.
+    Reloaded,
 }
 
 impl Control {
@@ -67,6 +71,7 @@ impl Control {
             read_schema: prepare(c"SELECT 0 FROM sqlite_schema LIMIT 0")?,
             schema_log: SchemaLog::default(),
             parsed_schema: ParsedSchema::Committed,
+            has_discarded_schema: false,
         })
     }
 
@@ -79,11 +84,21 @@ impl Control {
 
     /// Makes the next statement load the schema, and reopen the virtual tables.
     pub(crate) fn discard_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if mutants::is(Bug::UncommittedSchemaKept) {
+            return Ok(());
+        }
+        let _exempt = HeapLimitExemption::new();
         if !connection.is_autocommit() {
             self.sync_virtual_tables()?;
         }
         self.guard.set_mode(Mode::Server);
-        Ok(connection.execute_batch("PRAGMA writable_schema=RESET")?)
+        let reset = connection.execute_batch("PRAGMA writable_schema=RESET");
+        reset.inspect_err(|_| self.abort())?;
+        self.has_discarded_schema = true;
+        if self.parsed_schema == ParsedSchema::Changed {
+            self.parsed_schema = ParsedSchema::Reloaded;
+        }
+        Ok(())
     }
 
     /// Makes the next statement load the schema. A write transaction must be open.
@@ -125,7 +140,7 @@ impl Control {
         if !matches!(&result, Err(failure) if failure.code != ffi::SQLITE_IOERR_FSYNC) {
             self.schema_log.commit();
         }
-        if result.is_ok() && self.parsed_schema == ParsedSchema::Uncommitted {
+        if result.is_ok() {
             self.parsed_schema = ParsedSchema::Committed;
         }
         result
@@ -175,27 +190,29 @@ impl Control {
     /// # Errors
     ///
     /// SQLite holds all pages that it restores in memory, and they do not fit.
-    pub(crate) fn rollback_to_savepoint(&mut self) -> Result<(), Failure> {
-        if self.parsed_schema == ParsedSchema::Uncommitted {
-            self.parsed_schema = ParsedSchema::Suspect;
+    pub(crate) fn rollback_to_savepoint(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if self.parsed_schema == ParsedSchema::Reloaded {
+            self.parsed_schema = ParsedSchema::Changed;
         }
+        self.restart_statement(connection)
+    }
+
+    /// Like [`Self::rollback_to_savepoint`], if the savepoint encloses only the running statement.
+    /// A reloaded schema then stays, because loading it for each of many rows would be slow.
+    pub(crate) fn restart_statement(&mut self, connection: &Connection) -> Result<(), Failure> {
         let guard = &self.guard;
         let undone = guard.heap.charge(|| run(guard, &mut self.rollback_to));
         undone.inspect_err(|_| self.abort())?;
         self.schema_log.roll_back_level();
+        if self.parsed_schema == ParsedSchema::Changed {
+            self.discard_schema(connection)?;
+        }
         Ok(())
     }
 
-    /// Rolls back to the innermost savepoint, for another attempt with other limits. Those limits
-    /// might not let SQLite load a schema that the rollback has discarded.
-    pub(crate) fn restart_savepoint(&mut self) -> Result<(), Failure> {
-        self.rollback_to_savepoint()?;
-        self.refresh_schema()
-    }
-
     /// Rolls back to the innermost savepoint and releases it.
-    pub(crate) fn undo_savepoint(&mut self) -> Result<(), Failure> {
-        self.rollback_to_savepoint()?;
+    pub(crate) fn undo_savepoint(&mut self, connection: &Connection) -> Result<(), Failure> {
+        self.rollback_to_savepoint(connection)?;
         let _exempt = HeapLimitExemption::new();
         self.release_savepoint()
     }

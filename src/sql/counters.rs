@@ -48,7 +48,7 @@ impl CounterTracker {
     pub(crate) fn record(&mut self, connection: &Connection) {
         self.current = ChangeCounters {
             last_insert_id: connection.last_insert_rowid(),
-            rows_affected: i64::try_from(connection.changes()).unwrap_or(i64::MAX),
+            rows_affected: Changes::of(connection).last,
         };
     }
 
@@ -63,6 +63,16 @@ impl CounterTracker {
 pub(crate) struct Changes {
     pub(crate) last: i64,
     pub(crate) total: i64,
+}
+
+impl Changes {
+    /// The connection's own counts.
+    pub(crate) fn of(connection: &Connection) -> Self {
+        Self {
+            last: i64::try_from(connection.changes()).unwrap_or(i64::MAX),
+            total: total_changes(connection),
+        }
+    }
 }
 
 /// Translates the change counts of a shared connection into those of the session that uses it.
@@ -81,11 +91,6 @@ impl SessionChanges {
             session,
             connection_total: total_changes(connection),
         }
-    }
-
-    /// Call this when the statement starts over.
-    pub(crate) fn restart(&mut self, connection: &Connection) {
-        self.connection_total = total_changes(connection);
     }
 
     /// Returns the session's counts, given the connection's. Once a trigger has changed rows, the

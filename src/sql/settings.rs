@@ -195,7 +195,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets `case_sensitive_like`, with which some schemas cannot be loaded.
+    /// Sets `case_sensitive_like`, after loading the schema, which may be impossible with it.
     ///
     /// If any statement is active, SQLite's pragma silently marks the built-in LIKE of the whole
     /// process as case-sensitive. It therefore runs only once the connection has a LIKE of its own,
@@ -216,13 +216,14 @@ impl Settings {
         }
         functions::restore_like(connection, &self.guard)?;
         self.has_replaced_like.set(true);
+        let mut loaded = Ok(());
         if is_sensitive {
             let load = || Ok(connection.execute_batch("SELECT 0 FROM sqlite_schema LIMIT 0")?);
-            self.guard.reading_schema(load)?;
+            loaded = self.guard.reading_schema(load);
             connection.execute_batch("PRAGMA case_sensitive_like=ON")?;
         }
         self.guard.flags().changed.set(like, is_sensitive);
-        Ok(())
+        loaded
     }
 
     /// Gives the connection the pragmas of a session.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::{HeapLimitExemption, PageCheck};
+use pages::PageCheck;
 use rusqlite::{Connection, ffi};
 
 use self::protection::ProtectionUpdater;
@@ -32,7 +32,7 @@ use super::denial::Denial;
 use super::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, explain_full};
 use super::limits::Limits;
 use super::linear;
-use super::pragmas;
+use super::pragmas::{self, Flags};
 use super::raw::{self, Prepared};
 use super::result_rows::RowFormat;
 use super::result_space::ResultSpace;
@@ -194,13 +194,26 @@ impl Executor {
 
     /// Discards the parsed schema and all that was derived from it. No transaction may be open.
     fn forget_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
-        let _exempt = HeapLimitExemption::new();
         self.cache.clear();
         self.protection.forget();
         self.tracker.forget_schema();
         self.control.discard_schema(connection)?;
         self.control.parsed_schema = ParsedSchema::Committed;
         Ok(())
+    }
+
+    /// Loads the schema if it has been discarded. SQLite would do that by itself, but perhaps under
+    /// the limits of a retry or under `case_sensitive_like`, with which that can fail.
+    pub(crate) fn reload_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if !std::mem::take(&mut self.control.has_discarded_schema) {
+            return Ok(());
+        }
+        let flags = self.guard.flags().changed;
+        if !flags.contains(Flags::CASE_SENSITIVE_LIKE) {
+            return self.control.refresh_schema();
+        }
+        self.settings.set_like(connection, false)?;
+        self.settings.set_like(connection, true)
     }
 
     /// Returns the storage for the results of a new request.
@@ -242,6 +255,7 @@ impl Executor {
 
     /// Lets the authorizer protect the shadow tables of the current schema.
     pub(crate) fn update_protection(&mut self, connection: &Connection) -> Result<(), Failure> {
+        self.reload_schema(connection)?;
         let guard = &self.guard;
         if guard.reading_schema(|| self.protection.update(connection, guard))? {
             self.cache.clear();
@@ -534,15 +548,6 @@ impl Executor {
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let result = self.run_tracked(connection, prepared, single, text, space);
-        if single.keyword.is_definition()
-            || self.guard.has_changed_statistics.load(Ordering::Relaxed)
-        {
-            let state = match result {
-                Ok(_) => ParsedSchema::Uncommitted,
-                Err(_) => ParsedSchema::Suspect,
-            };
-            self.control.parsed_schema = self.control.parsed_schema.max(state);
-        }
         let is_change = single.keyword.may_change_rows() && !self.was_read;
         let changed = is_change.then(|| self.counters.current().rows_affected);
         self.meter
@@ -641,6 +646,7 @@ impl Executor {
         if single.checks_integrity {
             // FTS5 and R-Tree check against what they have cached, even if that has changed since.
             self.control.discard_schema(connection)?;
+            self.reload_schema(connection)?;
         }
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = self.row_format(prepared, single, scope, is_read);

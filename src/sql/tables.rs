@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, ffi};
 
 use super::authorizer::Mode;
+use super::control::ParsedSchema;
 use super::dump::{self, Object, Sink};
 use super::extensions::Extensions;
 use super::failure::Failure;
@@ -12,6 +13,7 @@ use super::patterns::Lengths;
 use super::raw::Prepared;
 use super::schema::{each_row, identifier, prepare};
 use super::statement::Executor;
+use super::tokens;
 use super::validate::{ValidationError, from_database_error};
 
 /// Selected tables of a SQLite file that passed [`validate`](super::validate()).
@@ -67,6 +69,7 @@ impl Tables {
         let mut target = Target {
             connection,
             executor,
+            has_patterns: false,
         };
         let mut existing = Object::all(connection)?;
         existing.retain(|object| object.is_user_table() && self.includes(object));
@@ -116,6 +119,8 @@ impl Tables {
 struct Target<'a> {
     connection: &'a Connection,
     executor: &'a mut Executor,
+    /// Whether a definition that has been copied may use LIKE or GLOB.
+    has_patterns: bool,
 }
 
 impl Target<'_> {
@@ -123,25 +128,26 @@ impl Target<'_> {
     fn attempt(
         &mut self,
         sql: &str,
-        calls_functions: bool,
+        is_definition: bool,
         mut run: impl FnMut() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let Executor {
-            control,
-            guard,
-            limits,
-            ..
-        } = &mut *self.executor;
-        let mut lengths = Lengths::standard(limits);
-        control.open_savepoint()?;
+        let connection = self.connection;
+        let executor = &mut *self.executor;
+        let limits = executor.limits;
+        let mut lengths = Lengths::standard(&limits);
+        executor.control.open_savepoint()?;
         loop {
             // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
-            guard.set_running(Mode::Write);
-            let Err(failure) = lengths.apply(self.connection, limits, &mut run) else {
-                return control.release_savepoint();
+            executor.guard.set_running(Mode::Write);
+            let Err(failure) = lengths.apply(connection, &limits, &mut run) else {
+                return executor.control.release_savepoint();
             };
-            lengths = lengths.after(limits, failure, sql, || calls_functions)?;
-            control.restart_savepoint()?;
+            lengths = lengths.after(&limits, failure, sql, || is_definition)?;
+            if is_definition {
+                executor.control.parsed_schema = ParsedSchema::Changed;
+            }
+            executor.control.restart_statement(connection)?;
+            executor.reload_schema(connection)?;
         }
     }
 }
@@ -153,21 +159,31 @@ impl Sink for Target<'_> {
     fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
         let connection = self.connection;
         let run = || each_row(connection, sql, |_| Ok(()));
-        self.attempt(&String::from_utf8_lossy(sql), true, run)
+        let sql = String::from_utf8_lossy(sql);
+        self.has_patterns |= tokens::has_pattern(&sql);
+        self.attempt(&sql, true, run)?;
+        self.executor.control.parsed_schema = ParsedSchema::Changed;
+        Ok(())
     }
 
     fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
         let values = format!("{})", vec!["?"; rows.column_count()].join(","));
         self.executor.guard.set_running(Mode::Write);
         let mut insert = prepare(self.connection, [insert, values.as_bytes()].concat())?;
+        let limits = self.executor.limits;
         while rows.step()? {
-            self.attempt("", false, || {
+            let mut copy = || {
                 let bound = (0..rows.column_count())
                     .try_for_each(|column| insert.bind(column + 1, &rows.value(column)));
                 let inserted = bound.and_then(|()| insert.step());
                 insert.reset();
                 inserted.map(drop)
-            })?;
+            };
+            if self.has_patterns {
+                self.attempt("", false, copy)?;
+            } else {
+                Lengths::for_copying(&limits).apply(self.connection, &limits, &mut copy)?;
+            }
         }
         Ok(())
     }

@@ -1,11 +1,14 @@
 //! The writer, which runs each batch of requests as one SQLite transaction (group commit).
 //!
-//! A request can abort the transaction of its batch (OR ROLLBACK, RAISE(ROLLBACK), a full disk, an
-//! interrupted write), and this must not fail the other requests. An aborted batch has had no
-//! external effect, so the writer reruns it and skips the offending statement, or the whole request
-//! if it has `transaction`. The skipped part keeps its recorded error, and all other results come
-//! from the last run. After a second abort, only the requests before the offending one are rerun,
-//! and the caller starts its next batch with that request. This bounds the number of runs.
+//! A request can abort the transaction of its batch: through OR ROLLBACK, RAISE(ROLLBACK), a full
+//! disk, an interrupted write, or a failure of the batch's first write, which may have no
+//! savepoint. This must not fail the other requests.
+//!
+//! An aborted batch has had no external effect, so the writer reruns it and skips the offending
+//! statement, or the whole request if it has `transaction`. The skipped part keeps its recorded
+//! error, and all other results come from the last run. After a second abort, only the requests
+//! before the offending one are rerun, and the caller starts its next batch with that request. This
+//! bounds the number of runs.
 //!
 //! A batch is also bounded in time. It ends after the request that exceeds its time budget. A
 //! request that exceeds the budget by far is preempted and starts the next batch, so that earlier
@@ -371,7 +374,7 @@ impl Writer {
     /// Makes the next transaction load the schema. Call this when another node's commit or a load
     /// has changed the database.
     pub const fn distrust_schema(&mut self) {
-        self.executor.control.parsed_schema = ParsedSchema::Suspect;
+        self.executor.control.parsed_schema = ParsedSchema::Changed;
     }
 
     /// Whether `PRAGMA case_sensitive_like` has cost the connection its built-in LIKE, the only
@@ -410,7 +413,6 @@ impl Writer {
     fn has_leftovers(&self, next: &Program) -> bool {
         self.executor.guard.has_used_temp.load(Ordering::Relaxed)
             || (self.has_replaced_like() && !next.is_case_sensitive())
-            || self.executor.control.parsed_schema == ParsedSchema::Suspect
     }
 
     /// Removes what earlier requests left on the connection. No transaction may be open.

@@ -42,7 +42,7 @@ pub(super) fn run(
         return applied;
     }
     if applied.is_err() {
-        return executor.control.undo_savepoint().and(applied);
+        return executor.control.undo_savepoint(connection).and(applied);
     }
     // The audit log shows what the client sent, instead of a DROP.
     executor.control.schema_log.roll_back_level();

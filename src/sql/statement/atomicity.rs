@@ -9,13 +9,15 @@
 //! 2. No write runs again with [other limits](Lengths) before its failed attempt has been undone.
 
 use std::ffi::CString;
+use std::sync::atomic::Ordering;
 
 use mutants::Bug;
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement, prepare_mode, run_mode};
 use crate::authorizer::Mode;
-use crate::counters::ChangeCounters;
+use crate::control::ParsedSchema;
+use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::failure::{Failure, RESULT_TOO_LARGE};
 use crate::patterns::{self, Lengths};
 use crate::raw::Prepared;
@@ -157,18 +159,17 @@ impl Run<'_> {
         if self.only_copies() {
             return self.attempt(Lengths::for_copying(&limits), rows, space);
         }
+        let connection = self.connection;
         let bytes_before = space.bytes_left;
+        let counts = self.executor.guard.visible_changes(Changes::of(connection));
         let mut lengths = Lengths::standard(&limits);
-        loop {
-            let failure = match self.attempt(lengths, rows, space) {
-                Ok(result) => return Ok(result),
-                Err(failure) => failure,
-            };
+        let mut result = self.attempt(lengths, rows, space);
+        while let Err(failure) = result {
             let calls_functions = || !self.compiles() || self.executor.guard.calls_functions();
             lengths = lengths.after(&limits, failure, &self.statement.sql, calls_functions)?;
             if undo == Undo::Savepoint && !mutants::is(Bug::RetryNotUndone) {
-                self.executor.control.restart_savepoint()?;
-                self.executor.guard.restart_session_changes(self.connection);
+                self.executor.control.restart_statement(connection)?;
+                self.executor.reload_schema(connection)?;
             }
             self.executor.schema_check.has_used_longer_values |=
                 lengths == Lengths::without_patterns(&limits);
@@ -176,7 +177,15 @@ impl Run<'_> {
             // Later pages would not run under the adjusted limits.
             rows = rows.unpaged();
             self.bind()?;
+            // `changes()` and `total_changes()` must not show the failed attempt.
+            let changes = SessionChanges::new(counts, connection);
+            self.executor.guard.set_session_changes(Some(changes));
+            result = self.attempt(lengths, rows, space);
+            if !self.scope.rows.is_session() {
+                self.executor.guard.set_session_changes(None);
+            }
         }
+        result
     }
 
     fn attempt(
@@ -199,6 +208,10 @@ impl Run<'_> {
         });
         if result.is_err() || !self.prepared.is_suspended() {
             self.prepared.reset();
+        }
+        let has_changed_statistics = &self.executor.guard.has_changed_statistics;
+        if self.single.keyword.is_definition() || has_changed_statistics.load(Ordering::Relaxed) {
+            self.executor.control.parsed_schema = ParsedSchema::Changed;
         }
         result
     }
@@ -238,9 +251,13 @@ impl Run<'_> {
         }
         match (undo, is_undone) {
             (Undo::Savepoint, false) => executor.control.release_savepoint()?,
-            (Undo::Savepoint, true) => executor.control.undo_savepoint()?,
+            (Undo::Savepoint, true) => executor.control.undo_savepoint(self.connection)?,
             (_, true) => executor.control.rollback()?,
             (_, false) => {}
+        }
+        if result.is_err() && self.single.keyword.is_definition() && !is_undone {
+            // SQLite has undone the pages, but not always the parsed schema.
+            executor.control.discard_schema(self.connection)?;
         }
         result
     }

@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 
-use mutants::Bug;
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement, schema_check};
@@ -21,9 +20,7 @@ impl Executor {
     /// Discards a parsed schema that may be wrong, and applies the current capture setting. No
     /// transaction may be open.
     pub(crate) fn prepare_write(&mut self, connection: &Connection) -> Result<(), Failure> {
-        if self.control.parsed_schema != ParsedSchema::Committed
-            && !mutants::is(Bug::UncommittedSchemaKept)
-        {
+        if self.control.parsed_schema != ParsedSchema::Committed {
             self.forget_schema(connection)?;
         }
         self.may_abort = false;
@@ -135,7 +132,7 @@ impl Executor {
             if let Err(failure) = checked {
                 // SQLite rolls back the whole transaction after some errors.
                 if !connection.is_autocommit() {
-                    self.control.undo_savepoint()?;
+                    self.control.undo_savepoint(connection)?;
                 }
                 self.counters.restore(counters);
                 return Err(failure);

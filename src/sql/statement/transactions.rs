@@ -43,7 +43,7 @@ impl Executor {
                 self.check_commit(connection)?;
                 self.transaction.commit(&mut self.control)
             }
-            _ => self.transaction.rollback(control, counters),
+            _ => self.transaction.rollback(connection, control, counters),
         }
     }
 
@@ -56,9 +56,9 @@ impl Executor {
             (None, SavepointAction::Open(name)) => {
                 self.transaction.open(control, Some(name), counters)
             }
-            (Some(level), SavepointAction::RollBackTo(_)) => {
-                self.transaction.rollback_to(control, counters, level)
-            }
+            (Some(level), SavepointAction::RollBackTo(_)) => self
+                .transaction
+                .rollback_to(connection, control, counters, level),
             (level, _) => {
                 let level = level.unwrap_or(0);
                 // Releasing the outermost savepoint is a COMMIT, unless a transaction encloses it.

@@ -144,7 +144,7 @@ impl RequestRun<'_> {
         }
         if has_failed {
             let ended = self.executor.end_request(connection, &mut []);
-            match ended.and_then(|()| self.executor.control.undo_savepoint()) {
+            match ended.and_then(|()| self.executor.control.undo_savepoint(connection)) {
                 Err(_) if connection.is_autocommit() => return Ok(Err(Skip::Request(reply))),
                 undone => undone?,
             }

@@ -85,7 +85,6 @@ impl Writer {
             // The statements of a load would displace those of the application.
             self.executor.meter.is_enabled.set(false);
             let applied = import::apply_checked(&mut self.executor, connection, import);
-            self.distrust_schema();
             self.executor.set_cancel_token(None);
             self.executor.guard.set_mode(Mode::Server);
             let applied = self.executor.time_limit_failure().map_or(applied, Err);
@@ -108,6 +107,7 @@ impl Writer {
                 }
             }
         };
+        self.distrust_schema();
         // After a failure, the next transaction discards the temporary objects of a script.
         let _ = temporary::discard_objects(connection);
         let mut sql_commit = SqlCommit::Done;

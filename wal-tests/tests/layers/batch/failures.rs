@@ -9,6 +9,9 @@ use sql::{Limits, RqliteProgram, StatementResult, WriterOptions};
 
 use super::fixture::{Fixture, execute, failed, relaxed_options, results, transaction, written};
 
+/// The first attempt of a statement allows no pattern of this length.
+const IS_DATE: &str = "GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]'";
+
 /// The rows of every table, and the verdict of the integrity check.
 fn content(connection: &Connection) -> Vec<Vec<Vec<Value>>> {
     let rows = |sql: &str| -> Vec<Vec<Value>> {
@@ -114,11 +117,10 @@ fn failed_definition_reports_no_counters_of_other_work() {
 
 #[test]
 fn write_with_long_pattern_applies_once() {
-    let is_date = "GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]'";
     for user in [
-        format!("CREATE INDEX dated ON t(day) WHERE day {is_date}"),
-        format!("ALTER TABLE t ADD CHECK (id = 1 OR day {is_date})"),
-        format!("CREATE TRIGGER dated AFTER UPDATE ON t BEGIN SELECT new.day {is_date}; END"),
+        format!("CREATE INDEX dated ON t(day) WHERE day {IS_DATE}"),
+        format!("ALTER TABLE t ADD CHECK (id = 1 OR day {IS_DATE})"),
+        format!("CREATE TRIGGER dated AFTER UPDATE ON t BEGIN SELECT new.day {IS_DATE}; END"),
     ] {
         let schema = format!(
             "CREATE TABLE t(id INTEGER PRIMARY KEY, n, day); {user}; CREATE INDEX named ON t(n);
@@ -128,6 +130,7 @@ fn write_with_long_pattern_applies_once() {
             "DELETE FROM t WHERE id = 1",
             "UPDATE OR FAIL t SET n = n + 1, day = day",
             "INSERT OR IGNORE INTO t(n, day) VALUES (1, '2026-01-04')",
+            "UPDATE other SET x = 2; UPDATE t SET n = changes(), day = day WHERE id = 2",
         ] {
             assert_like_sqlite_anywhere(&relaxed_options(), &schema, write);
         }
@@ -166,6 +169,35 @@ fn schema_that_was_not_committed_is_forgotten() {
         fixture.one("UPDATE users SET age = 31 WHERE id = 1");
         let columns = "SELECT email FROM users UNION ALL SELECT age FROM users";
         assert_eq!(fixture.committed(columns), [20, 31]);
+    }
+}
+
+#[test]
+fn rollback_discards_a_schema_that_was_reloaded_meanwhile() {
+    let schema =
+        format!("CREATE TABLE t(day CHECK (day {IS_DATE})); CREATE TABLE kept AS SELECT 1");
+    let insert = "INSERT INTO t VALUES ('2026-01-02')";
+    for reload in ["PRAGMA integrity_check(t)", insert] {
+        let trigger = "CREATE TEMP TRIGGER tr AFTER INSERT ON t BEGIN DELETE FROM kept; END";
+        let request = execute(&["BEGIN", trigger, reload, reload, "ROLLBACK", insert]);
+        assert_like_sqlite(&relaxed_options(), &schema, &[request]);
+    }
+}
+
+#[test]
+fn schema_with_like_is_reloaded_under_case_sensitive_like() {
+    let schema = format!(
+        "CREATE TABLE t(day CHECK (day {IS_DATE}), b AS (day LIKE '2%')); CREATE TABLE u(x)"
+    );
+    for reload in [
+        "PRAGMA integrity_check",
+        "INSERT INTO t VALUES ('2026-01-02')",
+        "INSERT INTO u SELECT value FROM json_each('[')",
+    ] {
+        let observe = "INSERT INTO u VALUES ('a' LIKE 'A')";
+        let request = execute(&["PRAGMA case_sensitive_like=ON", reload, observe]);
+        let batch = [execute(&["CREATE TABLE other(x)"]), request];
+        assert_like_sqlite(&relaxed_options(), &schema, &batch);
     }
 }
 

@@ -199,7 +199,9 @@ fn random_sql(random: &mut Random) -> String {
             ];
             ddl[usize::try_from(c).unwrap()].to_owned()
         }
-        18 => "nonsense".to_owned(),
+        18 => random
+            .pick(&["nonsense", "PRAGMA quick_check(t)"])
+            .to_owned(),
         20.. => {
             let (sql, table) = (random.pick(&LOOK_ALIKES), random.pick(&TABLES[..3]));
             sql.replace('~', table).replace('#', &a.to_string())
