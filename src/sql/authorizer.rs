@@ -109,6 +109,8 @@ pub(crate) struct Guard {
     pub(crate) has_used_temp: AtomicBool,
     /// Whether a statement may have changed the planner's statistics since the flag was cleared.
     pub(crate) has_changed_statistics: AtomicBool,
+    /// Whether a statement has left [traces](Self::leaves_traces) in the parsed schema.
+    pub(crate) has_tainted_schema: AtomicBool,
     /// Whether a statement has assigned `secure_delete` since the flag was cleared.
     pub(crate) has_set_secure_delete: AtomicBool,
     /// Whether a statement is running, as opposed to being compiled.
@@ -154,6 +156,7 @@ impl Guard {
             has_written: AtomicBool::new(false),
             has_used_temp: AtomicBool::new(false),
             has_changed_statistics: AtomicBool::new(false),
+            has_tainted_schema: AtomicBool::new(false),
             has_set_secure_delete: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
@@ -480,6 +483,20 @@ impl Guard {
         }
     }
 
+    /// Whether an action changes the parsed schema even if its statement is undone or never runs.
+    fn leaves_traces(&self, action: &Action<'_>) -> bool {
+        let name = action.first.unwrap_or_default();
+        match action.code {
+            // Compiling it raises the planner's estimate for a small table.
+            ffi::SQLITE_CREATE_INDEX => !name.starts_with(b"sqlite_autoindex_"),
+            // FTS5 stores an option. It compiles this statement once, when it first needs it.
+            ffi::SQLITE_INSERT => {
+                self.is_running.load(Ordering::Relaxed) && name.ends_with(b"_config")
+            }
+            _ => false,
+        }
+    }
+
     /// The authorizer callback. Records the reason for a denial.
     pub(crate) fn authorize(&self, action: &Action<'_>) -> Decision {
         self.record_write(action);
@@ -488,6 +505,9 @@ impl Guard {
         }
         if action.code == ffi::SQLITE_SAVEPOINT {
             *self.savepoint.lock() = savepoint_action(action);
+        }
+        if self.leaves_traces(action) {
+            self.has_tainted_schema.store(true, Ordering::Relaxed);
         }
         if is_integrity_check(action) {
             self.checks_integrity.store(true, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! A read-only connection that runs client queries.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, TransactionState};
@@ -255,9 +255,14 @@ impl Reader {
         self.connection.transaction_state(Some(c"main")) != Ok(TransactionState::None)
     }
 
-    /// Returns whether a client's pragma has left the connection unable to use indexes for LIKE.
-    pub(crate) fn has_replaced_like(&self) -> bool {
+    /// Returns whether a request has left something that would change the query plans of others.
+    pub(crate) fn has_leftovers(&self) -> bool {
         self.executor.settings.has_replaced_like.get()
+            || self
+                .executor
+                .guard
+                .has_tainted_schema
+                .load(Ordering::Relaxed)
     }
 
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at

@@ -199,6 +199,9 @@ impl Executor {
         self.tracker.forget_schema();
         self.control.discard_schema(connection)?;
         self.control.parsed_schema = ParsedSchema::Committed;
+        self.guard
+            .has_tainted_schema
+            .store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -460,16 +463,7 @@ impl Executor {
             let is_first = offset == 0;
             offset = end.max(offset + 1);
             let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
-            let single = SubStatement {
-                keyword,
-                is_last,
-                first_parameter,
-                is_protected: scope.is_transaction || self.has_open_transaction(),
-                is_cached: false,
-                calls_functions: self.guard.calls_functions(),
-                compares_polygons: self.guard.compares_polygons(),
-                checks_integrity: self.guard.checks_integrity(),
-            };
+            let single = self.compiled(keyword, is_last, first_parameter, scope);
             if is_last {
                 self.meter.compiled(sql, &self.guard.columns.lock());
             }
@@ -500,6 +494,26 @@ impl Executor {
             }
         }
         Ok(output)
+    }
+
+    /// Describes the statement that has just been compiled.
+    fn compiled(
+        &self,
+        keyword: Keyword,
+        is_last: bool,
+        first_parameter: usize,
+        scope: Scope,
+    ) -> SubStatement {
+        SubStatement {
+            keyword,
+            is_last,
+            first_parameter,
+            is_protected: scope.is_transaction || self.has_open_transaction(),
+            is_cached: false,
+            calls_functions: self.guard.calls_functions(),
+            compares_polygons: self.guard.compares_polygons(),
+            checks_integrity: self.guard.checks_integrity(),
+        }
     }
 
     /// Caches the only statement of a text, unless it must be compiled each time.

@@ -411,7 +411,9 @@ impl Writer {
     /// Whether a request has left something on the connection that could affect `next`, and that
     /// can be removed only between transactions.
     fn has_leftovers(&self, next: &Program) -> bool {
-        self.executor.guard.has_used_temp.load(Ordering::Relaxed)
+        let guard = &self.executor.guard;
+        guard.has_used_temp.load(Ordering::Relaxed)
+            || guard.has_tainted_schema.load(Ordering::Relaxed)
             || (self.has_replaced_like() && !next.is_case_sensitive())
     }
 

@@ -47,7 +47,7 @@ impl Connections {
     /// Keeps a connection for another request, unless it would show that request a stale snapshot
     /// or slow it down. Closes the least recently used ones if there are too many.
     pub(crate) fn put_back(&self, mut reader: Reader) {
-        if !reader.is_autocommit() || reader.has_replaced_like() || reader.heap().should_shrink() {
+        if !reader.is_autocommit() || reader.has_leftovers() || reader.heap().should_shrink() {
             return;
         }
         self.measure(&mut reader);

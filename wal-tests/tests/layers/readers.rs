@@ -109,6 +109,16 @@ fn r_tree_check_sees_the_current_definition() {
 }
 
 #[test]
+fn rejected_index_changes_no_later_plan() {
+    let fixture = fixture(1, 10);
+    fixture.connection.execute_batch("ANALYZE").unwrap();
+    let plan = "EXPLAIN QUERY PLAN SELECT * FROM t";
+    let before = fixture.one(plan);
+    fixture.one("CREATE INDEX i ON t(x)");
+    assert_eq!(fixture.one(plan), before);
+}
+
+#[test]
 fn like_pragma_does_not_break_later_queries() {
     let fixture = fixture(1, 10);
     let index = "CREATE INDEX i ON t(id) WHERE x LIKE 'o%'; CREATE INDEX n ON t(x COLLATE NOCASE)";

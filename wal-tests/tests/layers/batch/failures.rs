@@ -202,20 +202,34 @@ fn schema_with_like_is_reloaded_under_case_sensitive_like() {
 }
 
 #[test]
-fn statistics_that_were_rolled_back_change_no_plan() {
-    let mut fixture = Fixture::plain(
-        "CREATE TABLE t(a, b); CREATE INDEX a ON t(a); CREATE INDEX b ON t(b);
-         INSERT INTO t VALUES (1, 1); ANALYZE; DELETE FROM sqlite_stat1;
-         INSERT INTO sqlite_stat1 VALUES ('t', 'a', '1000 1'), ('t', 'b', '1000 500');
-         ANALYZE sqlite_schema",
-    );
-    let plan = RqliteProgram {
+fn work_without_effect_changes_no_plan_or_result_of_others() {
+    let schema = "CREATE TABLE t(a, b); CREATE INDEX a ON t(a); CREATE INDEX b ON t(b);
+        INSERT INTO t VALUES (1, 1); CREATE TABLE small AS VALUES (1); ANALYZE;
+        DELETE FROM sqlite_stat1 WHERE tbl = 't';
+        INSERT INTO sqlite_stat1 VALUES ('t', 'a', '1000 1'), ('t', 'b', '1000 500');
+        ANALYZE sqlite_schema; CREATE VIRTUAL TABLE f USING fts5(a, b);
+        INSERT INTO f VALUES ('x', 'y'), ('y', 'x x')";
+    let ranked = "SELECT rowid FROM f('x') ORDER BY rank";
+    let observe = RqliteProgram {
         kind: sql::RequestKind::Unified,
-        ..execute(&["EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1"])
+        ..execute(&[
+            "EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1",
+            "EXPLAIN QUERY PLAN SELECT * FROM small",
+            ranked,
+        ])
     };
-    let undone = execute(&["BEGIN", "ANALYZE", "ROLLBACK"]);
-    let replies = fixture.run(&[plan.clone(), undone, plan]);
-    assert_eq!(results(&replies[2]), results(&replies[0]));
+    let set_rank = "INSERT INTO f(f, rank) VALUES ('rank', 'bm25(10.0, 1.0)')";
+    let set_page_size = "INSERT INTO f(f, rank) VALUES ('pgsz', 2000)";
+    for texts in [
+        &["BEGIN", "ANALYZE", "ROLLBACK"][..],
+        &["EXPLAIN CREATE INDEX i ON small(column1)"],
+        &["BEGIN", set_rank, ranked, "ROLLBACK"],
+    ] {
+        let mut fixture = Fixture::plain(schema);
+        fixture.one(set_page_size);
+        let replies = fixture.run(&[observe.clone(), execute(texts), observe.clone()]);
+        assert_eq!(results(&replies[2]), results(&replies[0]), "{texts:?}");
+    }
 }
 
 #[test]
