@@ -60,13 +60,9 @@ impl Lengths {
         calls_functions: impl FnOnce() -> bool,
     ) -> Result<Self, Failure> {
         let standard = Self::standard(limits);
-        let may_double = standard.pattern_bytes..limits.pattern_bytes_max;
-        if is_pattern_too_long(&failure) && may_double.contains(&self.pattern_bytes) {
-            let pattern_bytes = self.pattern_bytes.saturating_mul(2).min(may_double.end);
-            let next = Self {
-                value_bytes: complementary_limit(pattern_bytes).min(standard.value_bytes),
-                pattern_bytes,
-            };
+        if let Some(next) = self.with_longer_patterns(limits)
+            && is_pattern_too_long(&failure)
+        {
             // SQLite silently reads a BLOB literal above the value limit as NULL.
             let fits = tokens::longest_blob_literal(sql) <= next.value_bytes;
             fits.then_some(next).ok_or_else(|| next.too_slow())
@@ -79,6 +75,17 @@ impl Lengths {
         } else {
             Err(failure)
         }
+    }
+
+    /// The next limits in favour of patterns, if there are any.
+    pub(crate) fn with_longer_patterns(self, limits: &Limits) -> Option<Self> {
+        let standard = Self::standard(limits);
+        let may_double = standard.pattern_bytes..limits.pattern_bytes_max;
+        let pattern_bytes = self.pattern_bytes.saturating_mul(2).min(may_double.end);
+        may_double.contains(&self.pattern_bytes).then(|| Self {
+            value_bytes: complementary_limit(pattern_bytes).min(standard.value_bytes),
+            pattern_bytes,
+        })
     }
 
     fn too_slow(self) -> Failure {

@@ -166,7 +166,12 @@ impl Run<'_> {
         let mut result = self.attempt(lengths, rows, space);
         while let Err(failure) = result {
             let calls_functions = || !self.compiles() || self.executor.guard.calls_functions();
-            lengths = lengths.after(&limits, failure, &self.statement.sql, calls_functions)?;
+            // A table-valued pragma, which ALTER TABLE also uses, hides the cause of its error.
+            let is_opaque = self.single.checks_integrity && failure.message == "SQL logic error";
+            lengths = match lengths.with_longer_patterns(&limits) {
+                Some(next) if is_opaque => next,
+                _ => lengths.after(&limits, failure, &self.statement.sql, calls_functions)?,
+            };
             if undo == Undo::Savepoint && !mutants::is(Bug::RetryNotUndone) {
                 self.executor.control.restart_statement(connection)?;
                 self.executor.reload_schema(connection)?;

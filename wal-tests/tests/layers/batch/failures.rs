@@ -128,6 +128,8 @@ fn write_with_long_pattern_applies_once() {
         );
         for write in [
             "DELETE FROM t WHERE id = 1",
+            "ALTER TABLE t ADD COLUMN positive DEFAULT 1 CHECK (positive > 0)",
+            "INSERT INTO other SELECT * FROM pragma_integrity_check",
             "UPDATE OR FAIL t SET n = n + 1, day = day",
             "INSERT OR IGNORE INTO t(n, day) VALUES (1, '2026-01-04')",
             "UPDATE other SET x = 2; UPDATE t SET n = changes(), day = day WHERE id = 2",
