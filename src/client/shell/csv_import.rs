@@ -42,6 +42,8 @@ struct Lines<R> {
     line: u64,
     is_in_line: bool,
     has_ended: bool,
+    /// Whether the current row has an odd number of quotes so far.
+    has_odd_quotes: bool,
 }
 
 impl<R: BufRead> Read for Lines<R> {
@@ -52,6 +54,8 @@ impl<R: BufRead> Read for Lines<R> {
         self.line += u64::from(!self.is_in_line);
         self.is_in_line = !buffer[..length].ends_with(b"\n");
         self.has_ended = length == 0;
+        let quotes = buffer[..length].iter().filter(|byte| **byte == b'"');
+        self.has_odd_quotes ^= quotes.count() % 2 == 1;
         Ok(length)
     }
 }
@@ -96,16 +100,21 @@ impl Import<'_> {
                 line: 0,
                 is_in_line: false,
                 has_ended: false,
+                has_odd_quotes: false,
             });
         let records = std::iter::from_fn(move || {
             let mut record = ByteRecord::new();
             let read = reader.read_byte_record(&mut record);
-            let lines = reader.get_ref();
+            let lines = reader.get_mut();
             let newlines = record.as_slice().split(|byte| *byte == b'\n').count() - 1;
             let line = lines.line.saturating_sub(newlines as u64);
+            // The opening quote of a later row can close a field that lacks its own.
+            let has_merged_rows = std::mem::take(&mut lines.has_odd_quotes) && newlines > 0;
             match read {
                 Ok(false) => None,
-                Ok(true) if lines.has_ended => Some(Err((line, CsvError::Unterminated))),
+                Ok(true) if lines.has_ended || has_merged_rows => {
+                    Some(Err((line, CsvError::Unterminated)))
+                }
                 Ok(true) => Some(Ok((line, record))),
                 Err(error) => Some(Err((line, CsvError::Read(error.into())))),
             }

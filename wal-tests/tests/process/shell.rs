@@ -165,6 +165,7 @@ fn errors_are_reported_and_transactions_roll_back() {
             (b"1\n1,2\n", "expected 2 fields but found 1"),
             (b"1,\"x\n1,2\n", "a quoted field has no closing quote"),
             (b"1,\"x", "a quoted field has no closing quote"),
+            (b"1,\"x\n2,\"y\"\n", "a quoted field has no closing quote"),
             (b"1,\xe9\n", "the text is not UTF-8"),
         ] {
             std::fs::write(&file, [start.as_bytes(), row].concat()).unwrap();
