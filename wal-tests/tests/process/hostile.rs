@@ -206,7 +206,7 @@ fn schema() -> Value {
         "CREATE TABLE r0(v)".to_owned(),
     ];
     // A chain of triggers deeper than the recursion limit.
-    for number in 0..220 {
+    for number in 0..1010 {
         let next = number + 1;
         statements.push(format!("CREATE TABLE r{next}(v)"));
         statements.push(format!(
