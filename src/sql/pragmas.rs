@@ -103,6 +103,8 @@ pub(crate) struct Flags(u16);
 impl Flags {
     /// `case_sensitive_like`.
     pub(crate) const CASE_SENSITIVE_LIKE: Self = Self(1);
+    /// `count_changes`.
+    pub(crate) const COUNT_CHANGES: Self = Self(1 << 1);
     /// `defer_foreign_keys`, which ends with its transaction.
     pub(crate) const DEFER_FOREIGN_KEYS: Self = Self(1 << 2);
     /// The session has turned `secure_delete` on, which another client cannot undo for it.

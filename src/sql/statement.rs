@@ -385,7 +385,8 @@ impl Executor {
         if scope.statements_max > 0 {
             self.update_protection(connection)?;
         }
-        let cached = (scope.statements_max > 0).then(|| self.cache.take(&statement.sql));
+        let cached = (scope.statements_max > 0 && self.may_use_cache())
+            .then(|| self.cache.take(&statement.sql));
         let result = if let Some((sql, mut entry)) = cached.flatten() {
             entry.shape = self.meter.reuse(&sql, entry.shape);
             let single = SubStatement {
@@ -516,9 +517,15 @@ impl Executor {
         }
     }
 
+    /// `count_changes` gives a write a result column, and a cached one would show that too late.
+    fn may_use_cache(&self) -> bool {
+        !self.guard.flags().changed.contains(Flags::COUNT_CHANGES)
+    }
+
     /// Caches the only statement of a text, unless it must be compiled each time.
     fn remember(&mut self, sql: &str, prepared: Prepared, single: SubStatement) {
         let is_reusable = single.keyword.is_cacheable()
+            && self.may_use_cache()
             && !single.compares_polygons
             && !single.checks_integrity
             && self.default_limits.is_none()

@@ -116,6 +116,18 @@ fn failed_definition_reports_no_counters_of_other_work() {
 }
 
 #[test]
+fn count_changes_affects_only_its_own_request() {
+    let mut fixture = Fixture::plain("CREATE TABLE t(x); INSERT INTO t VALUES (1)");
+    let update = "UPDATE t SET x = 2";
+    for _ in 0..2 {
+        let counted = execute(&["PRAGMA count_changes=ON", update]);
+        let replies = fixture.run(&[counted, execute(&[update])]);
+        assert!(matches!(results(&replies[0])[1], StatementResult::Rows(_)));
+        assert_eq!(results(&replies[1]), [written(0, 1)]);
+    }
+}
+
+#[test]
 fn write_with_long_pattern_applies_once() {
     for user in [
         format!("CREATE INDEX dated ON t(day) WHERE day {IS_DATE}"),
