@@ -30,7 +30,7 @@ from session import STATE_AFTER_FAILURE, STATE_AT_END, Session
 from statements import is_excluded, trigger_event
 
 TRANSPORT_ERROR = "transport error"
-FAILURES = (STATE_AFTER_FAILURE, STATE_AT_END, TRANSPORT_ERROR)
+FAILURES = (STATE_AFTER_FAILURE, STATE_AT_END, TRANSPORT_ERROR, "integrity_check")
 PRINTED_FAILURES_MAX = 5
 
 SOURCE_FILES_MIN = 500

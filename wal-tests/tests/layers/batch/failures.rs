@@ -171,6 +171,13 @@ fn schema_that_was_not_committed_is_forgotten() {
     for undone in [
         &["ALTER TABLE users DROP COLUMN name"][..],
         &["BEGIN", "ALTER TABLE users DROP COLUMN name", "COMMIT"],
+        // This view fails as it is parsed, and SQLite then forgets that the schema has changed.
+        &[
+            "BEGIN",
+            "ALTER TABLE users DROP COLUMN email",
+            "CREATE VIEW IF NOT EXISTS IF AS SELECT 1",
+            "ROLLBACK",
+        ],
     ] {
         let mut fixture = Fixture::plain(
             "CREATE TABLE users(id INTEGER PRIMARY KEY, name, email, age);
