@@ -192,7 +192,7 @@ const STATE: &str = "SELECT (SELECT count(*) || ' ' || total(length(sql)) FROM s
      FROM health WHERE n > 0";
 
 fn schema() -> Value {
-    let mut statements = vec![
+    let statements = [
         "CREATE TABLE health(n)".to_owned(),
         "INSERT INTO health VALUES(0)".to_owned(),
         "CREATE TABLE ten(v)".to_owned(),
@@ -204,16 +204,9 @@ fn schema() -> Value {
          ten j, ten k, ten l, ten m, ten n, ten o, ten p; END"
             .to_owned(),
         "CREATE TABLE r0(v)".to_owned(),
+        "CREATE TRIGGER nests AFTER INSERT ON r0 BEGIN INSERT INTO r0 VALUES(new.v); END"
+            .to_owned(),
     ];
-    // A chain of triggers deeper than the recursion limit.
-    for number in 0..1010 {
-        let next = number + 1;
-        statements.push(format!("CREATE TABLE r{next}(v)"));
-        statements.push(format!(
-            "CREATE TRIGGER r{number}r AFTER INSERT ON r{number} \
-             BEGIN INSERT INTO r{next} VALUES(new.v); END"
-        ));
-    }
     json!(statements)
 }
 

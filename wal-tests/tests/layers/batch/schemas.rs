@@ -299,6 +299,14 @@ fn cascades_and_triggers_nest_as_deeply_as_in_sqlite() {
         assert_eq!(fixture.committed("SELECT count(*) FROM chain"), [0]);
         succeeds(&mut fixture, "INSERT INTO t0 VALUES (0)");
         assert_eq!(fixture.committed("SELECT x FROM t999"), [999]);
+        for (view, next) in [("a", "t0"), ("b", "a"), ("c", "b")] {
+            let create = format!(
+                "CREATE VIEW {view} AS SELECT 0 AS x; CREATE TRIGGER to_{next} INSTEAD OF INSERT \
+                 ON {view} BEGIN INSERT INTO {next} VALUES (new.x); END"
+            );
+            succeeds(&mut fixture, &create);
+        }
+        fails(&mut fixture, "INSERT INTO c VALUES (0)", "nested too deep");
     };
     thread.spawn(nest).unwrap().join().unwrap();
 }
