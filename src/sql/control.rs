@@ -36,15 +36,15 @@ pub(crate) struct Control {
 /// How the schema and the statistics in the connection's memory relate to those of the database.
 ///
 /// SQLite compares only the schema cookie, which does not identify a schema: after a change that
-/// was undone, another node can commit a different one with the same cookie. Unless they have been
-/// committed, they are therefore discarded at each rollback, and before the next transaction.
+/// was undone, another node can commit a different one with the same cookie. A parsed schema
+/// that is not committed is therefore discarded at each rollback, and before the next transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum ParsedSchema {
-    /// They have been committed.
+    /// The parsed schema has no uncommitted change.
     Committed,
-    /// A statement or another node may have changed them since they were loaded.
+    /// A statement or another node may have changed the schema since it was parsed.
     Changed,
-    /// They have been discarded since the last change, which is not committed yet.
+    /// The open transaction has changed the schema, and the parsed copy was discarded since.
     Reloaded,
 }
 

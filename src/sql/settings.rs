@@ -195,7 +195,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Sets `case_sensitive_like`, after loading the schema, which may be impossible with it.
+    /// Sets `case_sensitive_like`. The schema is loaded first, because SQLite cannot load an index
+    /// or a generated column that uses LIKE while the pragma is on.
     ///
     /// If any statement is active, SQLite's pragma silently marks the built-in LIKE of the whole
     /// process as case-sensitive. It therefore runs only once the connection has a LIKE of its own,

@@ -517,7 +517,8 @@ impl Executor {
         }
     }
 
-    /// `count_changes` gives a write a result column, and a cached one would show that too late.
+    /// `count_changes` adds a result column to each write. A cached statement reports its old
+    /// columns until it has run, so requests with that pragma bypass the cache.
     fn may_use_cache(&self) -> bool {
         !self.guard.flags().changed.contains(Flags::COUNT_CHANGES)
     }

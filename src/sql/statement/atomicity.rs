@@ -5,7 +5,8 @@
 //! statements. Hence two rules:
 //!
 //! 1. Outside a client's transaction, a failed write is undone, unless it has failed an ordinary
-//!    constraint. Inside one, it leaves what SQLite leaves, unless it has met a limit of Wallaby.
+//!    constraint. Inside a client's transaction, a failed write keeps the rows that SQLite keeps.
+//!    If it has a savepoint there and exceeds a size limit, it is undone too.
 //! 2. No write runs again with [other limits](Lengths) before its failed attempt has been undone.
 
 use std::ffi::CString;
@@ -78,7 +79,8 @@ pub(super) fn run(
     let before = run.executor.counters.current();
     let total_changes = connection.total_changes();
     let result = run.attempts(undo, rows, space);
-    // Otherwise the connection's counters belong to another request, or to undone work.
+    // If this statement has not set the connection's counters, they still hold the values of
+    // another request, or of work that was rolled back.
     let has_set_counters = match single.keyword {
         _ if run.executor.was_read => false,
         // A cached statement that no longer compiles has not run.
@@ -108,7 +110,7 @@ impl Run<'_> {
         bound.inspect_err(|_| self.prepared.reset())
     }
 
-    /// Compiles the statement once more, so that the guard learns which functions it calls.
+    /// Returns whether the statement still compiles. The guard then knows if it calls functions.
     fn compiles(&self) -> bool {
         let mode = prepare_mode(self.single.keyword, self.scope.kind);
         self.executor.guard.set_mode(mode);
@@ -116,8 +118,8 @@ impl Run<'_> {
         text.is_ok_and(|text| Prepared::new(self.connection, &text, 0).is_ok())
     }
 
-    /// Whether the statement is a write that needs only one attempt: it meets no pattern, and may
-    /// have the longest values at once.
+    /// Whether the statement is a write that needs only one attempt. It calls no function and
+    /// cannot evaluate LIKE or GLOB, so it can run with the highest limit on values from the start.
     fn only_copies(&self) -> bool {
         self.single.keyword.may_change_rows()
             && !self.executor.was_read
