@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use pages::PageCheck;
 use rusqlite::{Connection, ffi};
 
+pub(crate) use self::atomicity::MayAbort;
 use self::protection::ProtectionUpdater;
 use self::schema_check::SchemaCheck;
 use super::alter_column::AlterColumn;
@@ -123,9 +124,9 @@ pub(crate) struct Executor {
     pub(crate) statements_kept: Option<usize>,
     /// Where the last text has stopped, if at a VACUUM.
     pub(crate) stopped_at: Option<TextPosition>,
-    /// Whether the next write may do without a savepoint, because a rollback of the whole
-    /// transaction would lose little work.
-    pub(crate) may_abort: bool,
+    /// Whether the last text has failed, and thereby ended a transaction of the client.
+    pub(crate) has_lost_transaction: bool,
+    pub(crate) may_abort: MayAbort,
 }
 
 /// One statement of a text.
@@ -180,7 +181,8 @@ impl Executor {
             was_read: false,
             statements_kept: None,
             stopped_at: None,
-            may_abort: false,
+            has_lost_transaction: false,
+            may_abort: MayAbort::Never,
         })
     }
 
@@ -296,6 +298,7 @@ impl Executor {
         self.transaction.begin_text();
         self.meter.running = Running::default();
         self.stopped_at = None;
+        self.has_lost_transaction = false;
         let result = self
             .settings
             .set_strict_quotes(connection, scope.has_strict_quotes)
@@ -305,6 +308,7 @@ impl Executor {
             .and_then(|()| self.run_text(connection, statement, scope, space));
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
+            self.has_lost_transaction |= self.has_open_transaction();
             self.transaction.forget();
         }
         self.guard.stop();
@@ -415,10 +419,12 @@ impl Executor {
             if self.is_aborted(connection) {
                 self.undone = Some(self.counters.current());
             }
+            let was_open = self.has_open_transaction();
             let control = &mut self.control;
             let counters = &mut self.counters;
             self.transaction
                 .abandon_text(connection, control, counters)?;
+            self.has_lost_transaction = was_open && !self.has_open_transaction();
         }
         result
     }

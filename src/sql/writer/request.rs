@@ -1,6 +1,8 @@
 //! Runs one request inside the transaction of its batch.
 
-use rusqlite::Connection;
+use std::time::Duration;
+
+use rusqlite::{Connection, ffi};
 
 use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
@@ -8,7 +10,8 @@ use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
 use crate::settings::RequestPragmas;
 use crate::statement::{Executor, TextPosition};
-use crate::values::{Reply, StatementResult};
+use crate::tokens::{self, Keyword};
+use crate::values::{Outcome, Reply, StatementResult};
 
 /// One run of a request of rqlite's API.
 pub(super) struct RequestRun<'a> {
@@ -51,11 +54,25 @@ impl RequestRun<'_> {
                 self.executor.settings.resume(connection, pragmas)?;
             }
         }
+        if request.transaction {
+            self.run_transaction()
+        } else {
+            self.run_each_text(number, skips)
+        }
+    }
+
+    /// Runs a request without `transaction`, whose texts succeed and fail separately.
+    fn run_each_text(
+        mut self,
+        number: usize,
+        skips: &Skips,
+    ) -> Result<Result<Reply, Skip>, Failure> {
+        let connection = self.connection;
+        let request = self.request;
         // The texts of the open explicit transaction, which must all be skipped if it is aborted.
         let mut open = Vec::new();
-        if request.transaction {
-            return self.run_transaction();
-        }
+        // Whether the server has rolled back a transaction that the client has not ended yet.
+        let mut is_lost = false;
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
         let mut request_scope = scope_of(request);
@@ -65,6 +82,11 @@ impl RequestRun<'_> {
                 break;
             }
             if statement.sql.is_empty() {
+                continue;
+            }
+            if is_lost {
+                is_lost = !ends_transaction(&statement.sql);
+                reply.outcomes.push(not_run());
                 continue;
             }
             let skipped = skips.statements.get(&(number, index));
@@ -80,6 +102,12 @@ impl RequestRun<'_> {
                 break;
             }
             let is_aborted = connection.is_autocommit();
+            // Only `OR ROLLBACK` and `RAISE(ROLLBACK)` make a constraint abort the transaction.
+            let is_requested =
+                is_aborted && failure.is_some_and(|it| it.code & 0xff == ffi::SQLITE_CONSTRAINT);
+            is_lost = self.executor.has_lost_transaction
+                && !is_requested
+                && !ends_transaction(&statement.sql);
             if self.executor.statements_kept.is_some() {
                 open.clear();
             }
@@ -88,6 +116,7 @@ impl RequestRun<'_> {
                     outcome: outcome.clone(),
                     counters: self.executor.counters.current(),
                     statements_kept: self.executor.statements_kept.unwrap_or(0),
+                    is_lost,
                 };
                 open.push((index, skipped));
             } else {
@@ -98,6 +127,7 @@ impl RequestRun<'_> {
             }
             if let Some(skipped) = skipped {
                 outcome = skipped.outcome.clone();
+                is_lost = skipped.is_lost;
                 self.executor.counters.restore(skipped.counters);
             }
             reply.outcomes.push(outcome);
@@ -155,5 +185,22 @@ impl RequestRun<'_> {
             self.executor.control.release_savepoint()?;
         }
         self.check_temporary_objects(reply)
+    }
+}
+
+/// Whether the last statement of `sql` that begins or ends a transaction is a COMMIT or ROLLBACK.
+fn ends_transaction(sql: &str) -> bool {
+    let keywords = tokens::statements(sql).map(tokens::keyword);
+    let last = keywords.filter(|keyword| keyword.is_control()).last();
+    matches!(last, Some(Keyword::Commit | Keyword::Rollback))
+}
+
+/// The outcome of a text that belongs to a transaction that the server has rolled back.
+fn not_run() -> Outcome {
+    let message = "not run, because an earlier error has rolled back its transaction; \
+        run the whole transaction again";
+    Outcome {
+        result: StatementResult::Failed(Failure::new(ffi::SQLITE_ABORT, message).into()),
+        elapsed: Duration::ZERO,
     }
 }

@@ -369,3 +369,34 @@ fn oversized_result_fails_and_rolls_back() {
     assert_eq!(results(&replies[4]), [written(7000, 1)]);
     assert_eq!(fixture.committed("SELECT id FROM foo"), [5000, 7000]);
 }
+
+#[test]
+fn rest_of_a_lost_transaction_does_not_run() {
+    let mistyped = "INSERT INTO foo(id) VALUES ('x')";
+    let after = "INSERT INTO foo(name) VALUES ('after')";
+    let delete = "DELETE FROM foo";
+    let requests: [(&[&str], i64); 8] = [
+        (&["BEGIN", ENDLESS, delete, "ROLLBACK", after], 2),
+        (&["BEGIN", ENDLESS, delete, "COMMIT", after], 2),
+        (&["BEGIN", ENDLESS, "VACUUM", delete, "END", after], 2),
+        (&["BEGIN", ENDLESS, "COMMIT; BEGIN", delete], 1),
+        (&["SAVEPOINT s", ENDLESS, "ROLLBACK TO s", delete], 1),
+        (&[&format!("BEGIN; {ENDLESS}"), delete, "ROLLBACK"], 1),
+        (&[&format!("BEGIN; {mistyped}"), delete, "ROLLBACK"], 1),
+        (&[&format!("BEGIN; {mistyped}; COMMIT"), after], 2),
+    ];
+    for (texts, rows) in requests {
+        let mut fixture = Fixture::plain(FOO);
+        fixture.run(&[execute(&["INSERT INTO foo(name) VALUES ('kept')"])]);
+        let replies = fixture.run(&[RqliteProgram {
+            statement_timeout: Some(Duration::from_millis(200)),
+            ..execute(texts)
+        }]);
+        let count = fixture.committed("SELECT count(*) FROM foo");
+        assert_eq!(count, [rows], "{texts:?}");
+        for (text, result) in texts.iter().zip(results(&replies[0])).skip(1) {
+            let is_failure = matches!(result, StatementResult::Failed(_));
+            assert_eq!(is_failure, *text != after, "{text} in {texts:?}");
+        }
+    }
+}

@@ -71,6 +71,9 @@ fn rollback_discards_the_pending_terms_of_a_new_full_text_index() {
     }
 }
 
+const NOT_RUN: &str = "not run, because an earlier error has rolled back its transaction; run the \
+    whole transaction again";
+
 #[test]
 fn transaction_within_one_text() {
     let spanning = || vec![failed(SPANNING)];
@@ -231,7 +234,7 @@ fn text_can_commit_and_begin_again() {
                     "BEGIN; INSERT INTO foo VALUES (10, 'k'); nonsense",
                     "COMMIT",
                 ],
-                vec![failed("near \"nonsense\": syntax error"), failed(SPANNING)],
+                vec![failed("near \"nonsense\": syntax error"), failed(NOT_RUN)],
             ),
         ],
     );
@@ -295,7 +298,7 @@ fn savepoints_nest_by_name() {
                 vec![written(4, 1), written(5, 1), written(4, 1), written(4, 1)],
             ),
             (
-                &["BEGIN; RELEASE s", "SAVEPOINT x; RELEASE y"],
+                &["BEGIN; RELEASE s; END", "SAVEPOINT x; RELEASE y"],
                 vec![
                     failed("no such savepoint: s"),
                     failed("no such savepoint: y"),
