@@ -1,8 +1,8 @@
 //! The writer, which runs each batch of requests as one SQLite transaction (group commit).
 //!
 //! A request can abort the transaction of its batch: through OR ROLLBACK, RAISE(ROLLBACK), a full
-//! disk, an interrupted write, or a failure of the batch's first write, which may have no
-//! savepoint. This must not fail the other requests.
+//! disk, an interrupted write, or the failure of a simple write, which has no savepoint in the
+//! batch's first run. This must not fail the other requests.
 //!
 //! An aborted batch has had no external effect, so the writer reruns it and skips the offending
 //! statement, or the whole request if it has `transaction`. The skipped part keeps its recorded
@@ -47,7 +47,7 @@ use super::result_rows::RowFormat;
 use super::schema_log::SchemaChanges;
 use super::secure_delete::SecureDelete;
 use super::session::step::Step;
-use super::statement::{Executor, Scope};
+use super::statement::{Executor, MayAbort, Scope};
 use super::statistics::Statistics;
 use super::temporary::{self, Loss};
 use super::values::{Reply, RequestKind};
@@ -519,7 +519,9 @@ impl Writer {
             return Attempt::Failed(failure);
         }
         // In a rerun, each of many failing writes could abort the batch in turn.
-        self.executor.may_abort = skips.is_empty();
+        if skips.is_empty() {
+            self.executor.may_abort = MayAbort::Until(Instant::now() + self.batch_time_max);
+        }
         let mut uncancellable = Vec::new();
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
             // SQLite would commit the pages that the trials have changed and then restored.

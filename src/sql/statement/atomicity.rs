@@ -11,6 +11,7 @@
 
 use std::ffi::CString;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use mutants::Bug;
 use rusqlite::{Connection, ffi};
@@ -40,6 +41,16 @@ enum Undo {
     Batch,
     /// Only together with the client's transaction.
     Transaction,
+}
+
+/// When a simple write needs no savepoint, because a rollback of the whole transaction is cheap.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MayAbort {
+    Never,
+    /// For writes that start before this time, which bounds the work that runs again.
+    Until(Instant),
+    /// Any failure rolls back the transaction anyway.
+    Always,
 }
 
 /// One statement while it runs.
@@ -131,19 +142,29 @@ impl Run<'_> {
         self.executor.settings.foreign_keys && !self.single.is_protected
     }
 
-    fn choose_undo(&mut self, rows: RowFormat) -> Undo {
+    fn may_abort(&self) -> bool {
+        match self.executor.may_abort {
+            MayAbort::Never => false,
+            // After an abort, a session continues in another batch, without its temporary objects.
+            MayAbort::Until(end) => {
+                !self.executor.guard.has_used_temp.load(Ordering::Relaxed) && Instant::now() < end
+            }
+            MayAbort::Always => true,
+        }
+    }
+
+    fn choose_undo(&self, rows: RowFormat) -> Undo {
         let is_read = self.prepared.is_read_only() || self.prepared.is_explain();
         if is_read || self.connection.is_autocommit() {
             return Undo::Needless;
         }
-        let may_abort = std::mem::take(&mut self.executor.may_abort);
         // SQLite has completed the write by the time its rows turn out to be too large.
         let returns_rows = rows != RowFormat::Discarded && !self.scope.is_transaction;
         if !self.only_copies() || returns_rows || self.checks_foreign_keys() {
             Undo::Savepoint
         } else if self.single.is_protected {
             Undo::Transaction
-        } else if may_abort {
+        } else if self.may_abort() {
             Undo::Batch
         } else {
             Undo::Savepoint

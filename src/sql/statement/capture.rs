@@ -25,7 +25,7 @@ impl Executor {
         {
             self.forget_schema(connection)?;
         }
-        self.may_abort = false;
+        self.may_abort = super::MayAbort::Never;
         self.guard.set_mode(Mode::Server);
         self.protection.begin();
         self.schema_check.is_due = false;

@@ -17,7 +17,7 @@ use crate::patterns::Lengths;
 use crate::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::script::{Script, Summary, has_strict_quotes};
-use crate::statement::{Executor, Scope, no_statement, protection, terminate};
+use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
 use crate::tables::Tables;
 use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, RequestKind, Statement, StatementResult};
@@ -155,8 +155,7 @@ fn apply_script(
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
-        // A failure rolls back the whole load anyway.
-        executor.may_abort = true;
+        executor.may_abort = MayAbort::Always;
         let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
