@@ -197,6 +197,10 @@ impl TransactionService {
                 // An earlier leader may have reported that this request has not committed.
                 let is_late = term != request.term && may_repeat_writes && segment.may_commit();
                 if !is_late && matches!(self.transactions.find(handle.id), Err(None)) {
+                    // A timeout of the wait for the lock will claim that nothing has committed.
+                    if let Err(error) = self.reply_cache.check_open(&segment) {
+                        return Ok(SessionReply::Failed(error));
+                    }
                     self.transactions
                         .insert(handle.id, request.owner, Location::Queued);
                 }

@@ -157,7 +157,7 @@ impl ReplyCache {
     }
 
     /// Fails unless a replayed transaction is certain to be still open. No clock is involved.
-    pub(crate) fn check_open(&self, segment: &Segment) -> Result<(), StepError> {
+    pub fn check_open(&self, segment: &Segment) -> Result<(), StepError> {
         let Some(replay) = &segment.replay else {
             return Ok(());
         };

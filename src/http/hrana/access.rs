@@ -21,5 +21,5 @@ pub(crate) fn unauthorized(client: &Client) -> Response<Body> {
         Some(_) => UNPERMITTED,
         None => UNAUTHENTICATED,
     };
-    error::response(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message)
+    error::rejection(StatusCode::UNAUTHORIZED, message)
 }

@@ -118,14 +118,18 @@ impl Stream {
         let session = &mut stream.session;
         session.state.reset_change_counts();
         if !session.is_autocommit() {
-            session.transaction = TransactionState::Aborted(ErrorCode::BUSY);
+            session.transaction = TransactionState::Aborted(ErrorCode::OutcomeUnknown);
         }
         Ok(stream)
     }
 
-    /// Whether a baton claims to belong to a write transaction, without verifying it.
-    pub(super) fn claims_to_write(baton: &str) -> bool {
-        Self::unverified(baton).is_some_and(|stream| stream.session.is_writing())
+    /// The code for steps that cannot reach the transaction of an unverified baton. It is definite
+    /// only if they cannot be the repetition of a COMMIT that has succeeded.
+    pub(super) fn unreached_code(baton: Option<&str>, may_commit: bool) -> ErrorCode {
+        match baton.and_then(Self::unverified) {
+            Some(stream) if may_commit && stream.session.is_writing() => ErrorCode::OutcomeUnknown,
+            _ => ErrorCode::BUSY,
+        }
     }
 
     fn unverified(baton: &str) -> Option<Self> {

@@ -3,10 +3,15 @@
 //! A failed statement is part of a 200 response, and the stream remains usable. Clients abandon the
 //! stream after any other status, which is therefore reserved for requests that they must not have
 //! sent.
+//!
+//! Any request may repeat a COMMIT that has succeeded. `SQLITE_BUSY` and `TRANSACTION_TIMEOUT` say
+//! that nothing was committed, so they can only come from the [`StepError`] of code that has
+//! consulted the transaction. All other code must use [`rejection`], which takes no error code.
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 
+use runtime::session::StaleSession;
 use sql::{ErrorCode, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
@@ -47,16 +52,20 @@ pub enum ProtocolError {
     /// A statement has both `sql` and `sql_id`, or neither.
     #[error("a statement needs exactly one of `sql` and `sql_id`")]
     SqlSource,
+    /// A later response has replaced the baton.
+    #[error(transparent)]
+    Stale(StaleSession),
 }
 
 impl ProtocolError {
     pub(super) fn response(&self) -> Response<Body> {
-        let (status, code) = match self {
-            Self::Baton => (StatusCode::BAD_REQUEST, "BATON_INVALID"),
-            Self::Expansion(_) => (StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE"),
-            _ => (StatusCode::BAD_REQUEST, "PROTOCOL_ERROR"),
-        };
-        response(status, code, &self.to_string())
+        let message = self.to_string();
+        match self {
+            Self::Baton => response(StatusCode::BAD_REQUEST, "BATON_INVALID", &message),
+            Self::Expansion(_) => rejection(StatusCode::PAYLOAD_TOO_LARGE, &message),
+            Self::Stale(_) => response(StatusCode::BAD_REQUEST, "BATON_REUSED", &message),
+            _ => rejection(StatusCode::BAD_REQUEST, &message),
+        }
     }
 }
 
@@ -190,9 +199,22 @@ pub(super) fn write_step(out: &mut Vec<u8>, error: &StepError) {
     write(out, code, &message);
 }
 
+/// The response to a request that fails as a whole. It says nothing about the client's transaction.
+pub(crate) fn rejection(status: StatusCode, message: &str) -> Response<Body> {
+    let code = match status {
+        StatusCode::UNAUTHORIZED => "UNAUTHORIZED",
+        StatusCode::NOT_FOUND => "DATABASE_NOT_FOUND",
+        StatusCode::CONFLICT => code_name(ErrorCode::OutcomeUnknown),
+        StatusCode::PAYLOAD_TOO_LARGE => "REQUEST_TOO_LARGE",
+        StatusCode::SERVICE_UNAVAILABLE => "UNAVAILABLE",
+        _ => "PROTOCOL_ERROR",
+    };
+    response(status, code, message)
+}
+
 /// An error response in the form that clients display. JavaScript's client reads the body only if
 /// the content type has no parameters, and Go's client reads only the field `error`.
-pub(crate) fn response(status: StatusCode, code: &str, message: &str) -> Response<Body> {
+fn response(status: StatusCode, code: &str, message: &str) -> Response<Body> {
     let body = serde_json::json!({ "message": message, "code": code, "error": message });
     let mut response = respond::json(status, body.to_string());
     let content_type = HeaderValue::from_static("application/json");
@@ -202,7 +224,7 @@ pub(crate) fn response(status: StatusCode, code: &str, message: &str) -> Respons
 
 /// The response for an error where the protocol has no place for it in a 200 response. The statuses
 /// are those of [`crate::server::respond`].
-pub(crate) fn step_response(error: &StepError) -> Response<Body> {
+pub(super) fn step_response(error: &StepError) -> Response<Body> {
     let status = match error.code {
         ErrorCode::BUSY | ErrorCode::TransactionTimeout => StatusCode::SERVICE_UNAVAILABLE,
         ErrorCode::DENIED => StatusCode::UNAUTHORIZED,

@@ -82,11 +82,7 @@ async fn run_request(
         .unwrap_or_default();
     let prepared = prepare(server, api, client, first_state, &context, timeout, request).await?;
     if options.level == SessionLevel::Weak && asks_for_quorum(parameters) {
-        return Err(error::response(
-            StatusCode::BAD_REQUEST,
-            "PROTOCOL_ERROR",
-            UNMET_LEVEL,
-        ));
+        return Err(error::rejection(StatusCode::BAD_REQUEST, UNMET_LEVEL));
     }
     let statements = prepared.plan.statements();
     let steps = prepared.plan.steps;
@@ -206,27 +202,24 @@ fn plan(
     first_state: SessionState,
     bytes_max: usize,
 ) -> Result<(Plan, Stream), ProtocolError> {
-    let mut has_lost_writes = false;
+    let mut adopted = None;
     let mut stream = match &pipeline.baton {
         Some(baton) => key
             .ok_or(ProtocolError::Baton)?
             .verify(baton)
-            .or_else(|_| {
-                has_lost_writes = Stream::claims_to_write(baton);
-                Stream::adopt(baton)
-            })?,
+            .or_else(|_| Stream::adopt(adopted.insert(baton.clone())))?,
         None => Stream::new(first_state),
     };
     let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
-    // The request may repeat a COMMIT that succeeded before the recovery.
     let commits = |step: &Step| {
         matches!(
             step.statement_boundary(),
             Some(Boundary::Commit | Boundary::Release)
         )
     };
-    if has_lost_writes && plan.steps.iter().any(commits) {
-        stream.session.transaction = TransactionState::Aborted(ErrorCode::OutcomeUnknown);
+    if adopted.is_some() && !stream.session.is_autocommit() {
+        let code = Stream::unreached_code(adopted.as_deref(), plan.steps.iter().any(commits));
+        stream.session.transaction = TransactionState::Aborted(code);
     }
     Ok((plan, stream))
 }
@@ -261,12 +254,10 @@ async fn run(
     let served = if may_write {
         running.await
     } else {
-        let evicted = || error::step_response(&StepError::new(ErrorCode::BUSY, respond::EVICTED));
+        let evicted = || error::rejection(StatusCode::SERVICE_UNAVAILABLE, respond::EVICTED);
         context.unless_evicted(running).await.ok_or_else(evicted)?
     };
-    let mut served = served.map_err(|stale| {
-        error::response(StatusCode::BAD_REQUEST, "BATON_REUSED", &stale.to_string())
-    })?;
+    let mut served = served.map_err(|stale| ProtocolError::Stale(stale).response())?;
     if let Some(trace) = &context.traced {
         let database = server.database.monitor().database_id();
         trace.wrote(database, &served.traced_batches);
@@ -324,16 +315,7 @@ fn unavailable(
     context: &RequestContext,
     cause: &RequestError,
 ) -> Response<Body> {
-    // The request may repeat a COMMIT that has succeeded.
-    let code = if pipeline
-        .baton
-        .as_deref()
-        .is_some_and(Stream::claims_to_write)
-    {
-        ErrorCode::OutcomeUnknown
-    } else {
-        ErrorCode::BUSY
-    };
+    let code = Stream::unreached_code(pipeline.baton.as_deref(), true);
     if let Some(trace) = &context.traced {
         trace.failed(error::code_name(code));
     }
@@ -365,10 +347,5 @@ const UNMET_LEVEL: &str = "these credentials choose weak reads, which `level` ca
 const UNAVAILABLE_REQUESTS_MAX: usize = 1024;
 
 fn body_error(cause: &BodyError) -> Response<Body> {
-    let code = match cause {
-        BodyError::Overloaded => error::code_name(ErrorCode::BUSY),
-        BodyError::Read(_) | BodyError::Timeout(_) => "PROTOCOL_ERROR",
-        BodyError::TooLarge(_) | BodyError::TooManyValues(_) => "REQUEST_TOO_LARGE",
-    };
-    error::response(cause.status(), code, &cause.to_string())
+    error::rejection(cause.status(), &cause.to_string())
 }

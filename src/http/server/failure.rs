@@ -5,9 +5,8 @@ use serde_json::json;
 
 use host::DatabaseError;
 use runtime::requests::RequestError;
-use sql::ErrorCode;
 
-use crate::hrana::error::{self, code_name};
+use crate::hrana::error;
 use crate::server::body::Body;
 use crate::server::respond;
 use crate::server::routes::{Endpoint, Route};
@@ -49,15 +48,7 @@ pub(crate) fn of_interruption(route: Option<&Route>, reason: String) -> Response
 /// A response with this status and message.
 pub(crate) fn response(route: &Route, status: StatusCode, message: &str) -> Response<Body> {
     let body = match route.endpoint {
-        Endpoint::Hrana(_) => {
-            let code = match status {
-                StatusCode::NOT_FOUND => "DATABASE_NOT_FOUND",
-                StatusCode::CONFLICT => code_name(ErrorCode::OutcomeUnknown),
-                StatusCode::SERVICE_UNAVAILABLE => code_name(ErrorCode::BUSY),
-                _ => "PROTOCOL_ERROR",
-            };
-            return error::response(status, code, message);
-        }
+        Endpoint::Hrana(_) => return error::rejection(status, message),
         Endpoint::Statements(_) | Endpoint::Load => json!({ "results": [], "error": message }),
         _ if route.is_json => json!({ "error": message }),
         _ => return respond::text(status, message),

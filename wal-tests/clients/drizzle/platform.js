@@ -8,7 +8,7 @@ import { createClient } from '@tursodatabase/api'
 
 const nodes = process.argv.slice(2).map((address) =>
   createClient({ baseUrl: `http://${address}/v1/`, org: 'any', token: 'platform:secret' }))
-const RETRYABLE = ['SQLITE_BUSY', 'TRANSACTION_TIMEOUT', 'OUTCOME_UNKNOWN']
+const RETRYABLE = ['SQLITE_BUSY', 'TRANSACTION_TIMEOUT', 'OUTCOME_UNKNOWN', 'UNAVAILABLE']
 const statusOf = (error) => error.status ?? error.cause?.status
 const kept = []
 const deleted = []
