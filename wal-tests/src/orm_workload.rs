@@ -272,7 +272,7 @@ const SCHEMA: [&str; 4] = [
 const BANK: [&str; 5] = [
     "CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL)",
     "INSERT INTO accounts SELECT value, 0 FROM generate_series(1, 2000)",
-    "CREATE TABLE transfers (name TEXT, source INTEGER, target INTEGER)",
+    "CREATE TABLE transfers (name TEXT PRIMARY KEY, source INTEGER, target INTEGER)",
     "CREATE INDEX names ON transfers (name)",
     "CREATE VIEW counters AS SELECT count(*) AS value FROM transfers",
 ];

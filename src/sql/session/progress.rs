@@ -142,7 +142,7 @@ pub struct CommitTag {
 /// Why a concurrent transaction takes the write lock.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Fallback {
-    /// SQLite has chosen an INTEGER PRIMARY KEY, which it would give to other transactions too.
+    /// SQLite has chosen the only ID of a row, which it would give to other transactions too.
     AutomaticId,
     /// The statement has recently caused many conflicts.
     Conflicts,

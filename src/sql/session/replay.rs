@@ -27,7 +27,7 @@ pub(crate) struct RecordedStep {
     pub(crate) step: Step,
     pub(crate) time_us: u64,
     digest: Option<u128>,
-    last_insert_id: Option<i64>,
+    pub(super) last_insert_id: Option<i64>,
 }
 
 /// The order to replay a history before the steps of a segment.

@@ -3,31 +3,30 @@
 
 use rusqlite::Connection;
 
-use crate::schema::prepare;
+use crate::failure::Failure;
+use crate::schema::{each_row, identifier, prepare};
 use crate::tokens::{Token, Tokens};
 use crate::values::{Statement, Value};
 
 /// Where the rowid that a statement reports comes from.
 pub(super) enum Rowid {
-    /// The statement has inserted no row, or the table has no column for the rowid.
+    /// The statement has inserted no row with a rowid, and repeats that of an earlier one.
+    Unchanged,
+    /// The table has another primary key, by which its clients know the row.
     Hidden,
-    /// The client has given the INTEGER PRIMARY KEY.
+    /// The client has given it.
     Given,
-    /// SQLite has chosen it.
+    /// SQLite has chosen it, and it is all that identifies the row.
     Automatic,
 }
 
 /// Classifies `last_insert_rowid()` after a statement that has changed rows.
 pub(super) fn classify(connection: &Connection, statement: &Statement, rowid: i64) -> Rowid {
-    let Some(table) = target(&statement.sql) else {
-        return Rowid::Hidden;
-    };
-    if !has_integer_key(connection, table) {
-        Rowid::Hidden
-    } else if rowid <= 0 || mentions(statement, rowid) {
-        Rowid::Given
-    } else {
-        Rowid::Automatic
+    match target(&statement.sql).and_then(|table| has_other_key(connection, table).ok()) {
+        None => Rowid::Unchanged,
+        Some(true) => Rowid::Hidden,
+        Some(false) if rowid <= 0 || mentions(statement, rowid) => Rowid::Given,
+        Some(false) => Rowid::Automatic,
     }
 }
 
@@ -48,12 +47,17 @@ fn target(sql: &str) -> Option<&str> {
     }
 }
 
-/// SQLite names the rowid after the column that stands for it.
-fn has_integer_key(connection: &Connection, table: &str) -> bool {
-    prepare(connection, format!("SELECT _rowid_, * FROM {table}")).is_ok_and(|query| {
-        let key = query.column_name(0);
-        (1..query.column_count()).any(|column| query.column_name(column) == key)
-    })
+/// Whether the primary key has an index, and so is not the rowid. Fails for a table without rowids.
+fn has_other_key(connection: &Connection, table: &str) -> Result<bool, Failure> {
+    let query = prepare(connection, format!("SELECT _rowid_ FROM {table}"))?;
+    let (name, _) = query.column_origin(0).unwrap_or_default();
+    let indexes = format!("PRAGMA main.index_list({})", identifier(&name));
+    let mut has_key = false;
+    each_row(connection, indexes, |index| {
+        has_key |= matches!(index.value(3), Value::Text(origin) if origin == b"pk");
+        Ok::<_, Failure>(())
+    })?;
+    Ok(has_key)
 }
 
 fn mentions(statement: &Statement, rowid: i64) -> bool {

@@ -67,6 +67,8 @@ pub(crate) struct Run<'a> {
     begun_mark: usize,
     /// The offset of the first step that may be suspended.
     paged_from: usize,
+    /// Whether a replayed transaction has withheld its last inserted rowid from the client.
+    is_rowid_hidden: bool,
 }
 
 impl<'a> Run<'a> {
@@ -98,6 +100,7 @@ impl<'a> Run<'a> {
             begun: None,
             begun_mark: 0,
             paged_from,
+            is_rowid_hidden: false,
         }
     }
 

@@ -70,6 +70,9 @@ impl Run<'_> {
                 }
                 return Ok(Some(Stop::Conflict(number)));
             }
+            if matches!(&outcome, StepOutcome::Executed(ran) if ran.last_insert_id.is_some()) {
+                self.is_rowid_hidden = recorded.last_insert_id.is_none();
+            }
             self.executor.meter.rewind(mark);
         }
         Ok(None)
@@ -109,13 +112,18 @@ impl Run<'_> {
         if execution.elapsed > STATEMENT_TIME_MAX {
             return Some(Fallback::Slow);
         }
-        let id = execution.last_insert_id.take();
-        let id = id.filter(|_| execution.rows_affected > 0)?;
-        match rowid::classify(self.connection, &step.statement, id) {
+        let id = execution.last_insert_id?;
+        let rowid = match execution.rows_affected {
+            0 => Rowid::Unchanged,
+            _ => rowid::classify(self.connection, &step.statement, id),
+        };
+        match rowid {
             Rowid::Automatic => return Some(Fallback::AutomaticId),
-            Rowid::Given => execution.last_insert_id = Some(id),
-            Rowid::Hidden => {}
+            Rowid::Given => self.is_rowid_hidden = false,
+            Rowid::Hidden => self.is_rowid_hidden = true,
+            Rowid::Unchanged => {}
         }
+        execution.last_insert_id.take_if(|_| self.is_rowid_hidden);
         None
     }
 

@@ -3,15 +3,23 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use host::HostConfig;
 use sql::ErrorCode;
-use wal_tests::in_process::WAIT_TIMEOUT;
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 
-use super::fixture::{
-    Connection, READ, assert_rows, no_idle_timeout, others, start, wait_transactions,
-};
+use super::fixture::{Connection, READ, assert_rows, no_idle_timeout, others, wait_transactions};
 
-const INSERT: &str = "INSERT INTO t VALUES(1)";
+const INSERT: &str = "INSERT INTO t(n) VALUES(1)";
+
+/// Gives the table a primary key, without which an insert would take the lock.
+fn start(tune: impl Fn(&mut HostConfig)) -> (InProcessCluster, usize) {
+    let (cluster, leader) = super::fixture::start(tune);
+    let create = "CREATE TABLE t(n INTEGER, id TEXT PRIMARY KEY)";
+    let _ = cluster.commit(leader, &["DROP TABLE t", create]);
+    cluster.wait_converged();
+    (cluster, leader)
+}
 
 #[test]
 fn open_transactions_delay_no_one_and_survive_a_failover() {
@@ -26,14 +34,14 @@ fn open_transactions_delay_no_one_and_survive_a_failover() {
             Ok(vec![1])
         );
         assert_eq!(cluster.node(old).group().applied_index(), index);
-        let _ = cluster.commit(other, &["INSERT INTO t VALUES(2)"]);
+        let _ = cluster.commit(other, &["INSERT INTO t(n) VALUES(2)"]);
         assert_rows(&cluster, &[2]);
         cluster.kill(old);
-        client.must(&cluster, other, "INSERT INTO t VALUES(3)");
+        client.must(&cluster, other, "INSERT INTO t(n) VALUES(3)");
         for node in [one, other] {
             client.clone().must(&cluster, node, "COMMIT");
         }
-        begun.must(&cluster, one, "INSERT INTO t VALUES(4)");
+        begun.must(&cluster, one, "INSERT INTO t(n) VALUES(4)");
         begun.must(&cluster, other, "COMMIT");
         assert_rows(&cluster, &[2, 1, 3, 4]);
     });
@@ -67,7 +75,7 @@ fn changed_results_are_conflicts() {
                 let _ = cluster.commit(leader, &[INSERT]);
                 let mut client = Connection::begin(&cluster, node, "BEGIN CONCURRENT");
                 assert_eq!(client.run(&cluster, node, seen).is_ok(), seen != INSERT);
-                client.must(&cluster, node, "INSERT INTO t VALUES(9)");
+                client.must(&cluster, node, "INSERT INTO t(n) VALUES(9)");
                 let _ = cluster.commit(leader, &["DELETE FROM t"]);
                 assert_eq!(
                     client.run(&cluster, node, next),
@@ -134,7 +142,7 @@ fn forgotten_commit_never_runs_again() {
 fn time_and_random_numbers_are_those_that_the_client_saw() {
     simulated(|| {
         let (cluster, leader) = start(|_| {});
-        let insert = "INSERT INTO t VALUES(random()), (random()), (unixepoch()),
+        let insert = "INSERT INTO t(n) VALUES(random()), (random()), (unixepoch()),
             (unicode(hex(randomblob(9)))) RETURNING n";
         let mut all = Vec::new();
         for node in [leader, others(leader)[0]] {

@@ -83,7 +83,7 @@ impl Connection {
     #[track_caller]
     pub(crate) fn writing(cluster: &InProcessCluster, node: usize, n: i64) -> Self {
         let mut client = Self::begin(cluster, node, "BEGIN");
-        client.must(cluster, node, &format!("INSERT INTO t VALUES({n})"));
+        client.must(cluster, node, &format!("INSERT INTO t(n) VALUES({n})"));
         client
     }
 

@@ -9,7 +9,9 @@ use crate::security::raw::send;
 use crate::security::users::{UsersFile, user};
 
 const BEGIN: &str = "BEGIN CONCURRENT";
-const ADD: &str = "INSERT INTO t VALUES(1)";
+/// Without a primary key, an insert would take the lock.
+const CREATE: &str = "CREATE TABLE t(v, id TEXT PRIMARY KEY DEFAULT (hex(randomblob(16))))";
+const ADD: &str = "INSERT INTO t(v) VALUES(1)";
 const COUNT: &str = "SELECT count(*) FROM t";
 
 #[test]
@@ -28,7 +30,7 @@ fn option_of_a_user_or_a_token_overrides_begin() {
         .with_token(str::from_utf8(&token).unwrap().trim());
     for mut one in [Connection::new(&cluster, 0).with_user("ann"), tenant] {
         let mut other = one.clone();
-        one.run(&["CREATE TABLE t(v)", "BEGIN", ADD]);
+        one.run(&[CREATE, "BEGIN", ADD]);
         other.run_together(&["BEGIN IMMEDIATE", ADD]);
         one.run(&["COMMIT"]);
         other.run(&["COMMIT"]);
@@ -40,10 +42,7 @@ fn option_of_a_user_or_a_token_overrides_begin() {
 fn statistics_explain_fallbacks_and_conflicts() {
     let cluster = start(2, &[]);
     let [mut stream, mut other] = [1, 0].map(|node| Connection::new(&cluster, node));
-    stream.run(&[
-        "CREATE TABLE t(v)",
-        r#"CREATE TABLE "a b"(id INTEGER PRIMARY KEY)"#,
-    ]);
+    stream.run(&[CREATE, r#"CREATE TABLE "a b"(id INTEGER PRIMARY KEY)"#]);
     let long = format!("SELECT length('{}')", "a".repeat(40_000));
     let cases = [
         (r#"INSERT INTO main."a b" VALUES(NULL)"#, "automatic_id"),
@@ -80,6 +79,61 @@ fn statistics_explain_fallbacks_and_conflicts() {
     assert_eq!([&count["calls"], &count["conflicts"]], [1, 1]);
 }
 
+/// Drivers turn a missing rowid into zero, so only a row that has another key may lack one.
+#[test]
+fn last_rowid_is_the_same_as_under_the_lock() {
+    let cluster = start(1, &[]);
+    let mut stream = Connection::new(&cluster, 0);
+    stream.run(&[
+        CREATE,
+        "CREATE TABLE keyless(v UNIQUE)",
+        "CREATE TABLE numbered(id INTEGER PRIMARY KEY, v)",
+        "CREATE TABLE clustered(v PRIMARY KEY) WITHOUT ROWID",
+        "CREATE VIRTUAL TABLE texts USING fts5(v)",
+        "CREATE VIRTUAL TABLE boxes USING rtree(id, low, high)",
+        "INSERT INTO numbered VALUES(5, 'a')",
+    ]);
+    let writes = [
+        ADD,
+        "INSERT INTO keyless VALUES(hex(randomblob(8)))",
+        "INSERT INTO texts VALUES('a')",
+        "REPLACE INTO texts(rowid, v) VALUES(70, 'a')",
+        "INSERT INTO boxes(low, high) VALUES(0.5, 0.5)",
+        "INSERT INTO numbered(v) VALUES('a')",
+        "REPLACE INTO numbered VALUES(90, 'a')",
+        "INSERT OR IGNORE INTO numbered VALUES(5, 'b')",
+        "REPLACE INTO clustered VALUES('a')",
+        "UPDATE numbered SET v = 'c'",
+    ];
+    for pair in writes
+        .iter()
+        .flat_map(|one| writes.map(|next| [*one, next]))
+    {
+        let [locked, concurrent] = ["BEGIN IMMEDIATE", BEGIN].map(|begin| {
+            let mut stream = stream.clone();
+            stream.run(&[begin]);
+            let ids = pair.map(|sql| stream.execute(sql).unwrap().last_insert_rowid);
+            stream.run(&["ROLLBACK"]);
+            ids
+        });
+        // The rowid of a row in `t` stays hidden for as long as it is the last one.
+        let is_of_t =
+            |step: usize| pair[step] == ADD || (pair[0] == ADD && writes[7..].contains(&pair[1]));
+        for step in 0..2 {
+            let is_hidden = is_of_t(step) && concurrent[step].is_none();
+            assert!(
+                is_hidden || concurrent[step] == locked[step],
+                "{pair:?}: {concurrent:?} instead of {locked:?}"
+            );
+        }
+    }
+    // A statement that repeats a hidden rowid must not make it a cause of conflicts.
+    let mut other = stream.clone();
+    stream.run(&[BEGIN, ADD, writes[9]]);
+    other.run(&[ADD]);
+    stream.run(&["COMMIT"]);
+}
+
 #[test]
 fn request_with_commit_ends_the_transaction_once() {
     let mut cluster = start(2, &[]);
@@ -97,7 +151,9 @@ fn request_with_commit_ends_the_transaction_once() {
             ["ok", "ok", "OUTCOME_UNKNOWN"]
         );
     }
-    stream.run(&[BEGIN, ADD, "INSERT INTO u VALUES('a', 'missing')"]);
+    // A full-text table takes the lock unless the client gives the rowid.
+    let add = "INSERT INTO t(rowid, v) VALUES(100, 1)";
+    stream.run(&[BEGIN, add, "INSERT INTO u VALUES('a', 'missing')"]);
     let mut outdated = stream.clone();
     stream.fails("COMMIT", "SQLITE_CONSTRAINT");
     stream.fails(ADD, "SQLITE_ERROR");
@@ -106,7 +162,7 @@ fn request_with_commit_ends_the_transaction_once() {
         ["OUTCOME_UNKNOWN"; 2]
     );
 
-    stream.run(&["ROLLBACK", BEGIN, ADD, "INSERT INTO u VALUES('a', NULL)"]);
+    stream.run(&["ROLLBACK", BEGIN, add, "INSERT INTO u VALUES('a', NULL)"]);
     stream.fails(
         "INSERT OR ROLLBACK INTO u VALUES('a', NULL)",
         "SQLITE_CONSTRAINT",
@@ -121,7 +177,7 @@ fn request_with_commit_ends_the_transaction_once() {
 fn load_ends_a_concurrent_transaction() {
     let cluster = start(1, &[]);
     let mut stream = Connection::new(&cluster, 0);
-    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    stream.run(&[CREATE, BEGIN, ADD]);
     let backup = client().download(cluster.address(0), "/db/backup").unwrap();
     let url = format!("http://{}/db/load?replace=true", cluster.address(0));
     ureq::post(url).send(&backup.bytes[..]).unwrap();
@@ -134,7 +190,7 @@ fn load_ends_a_concurrent_transaction() {
 fn write_after_a_resent_commit_runs_once() {
     let cluster = start(1, &[]);
     let mut stream = Connection::new(&cluster, 0);
-    stream.run(&["CREATE TABLE t(v)", BEGIN, COUNT]);
+    stream.run(&[CREATE, BEGIN, COUNT]);
     let mut resending = stream.clone();
     assert_eq!(stream.codes(&["COMMIT", ADD]), ["ok"; 2]);
     assert_eq!(resending.codes(&["COMMIT", ADD]), ["ok", "OUTCOME_UNKNOWN"]);
@@ -149,7 +205,7 @@ fn transaction_commits_once_although_its_database_sleeps() {
     let mut stream = Connection::new(&cluster, 0);
     stream.address = at(cluster.address(0), "acme");
     let mut other = stream.clone();
-    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    stream.run(&[CREATE, BEGIN, ADD]);
     for _ in 0..2 {
         other.run(&[BEGIN, ADD, "COMMIT"]);
         wait_asleep(&mut cluster, &acme);
@@ -158,7 +214,7 @@ fn transaction_commits_once_although_its_database_sleeps() {
     assert_eq!(other.rows(COUNT), json!([[3]]));
 
     // A duplicate of this COMMIT would succeed once there is space again.
-    other.run(&[BEGIN, "INSERT INTO t VALUES(zeroblob(20000))"]);
+    other.run(&[BEGIN, "INSERT INTO t(v) VALUES(zeroblob(20000))"]);
     let limit = json!({ "size_limit": 1 });
     let _ = api(cluster.address(0), "PATCH", "/acme/configuration", &limit).expect_json();
     wait_asleep(&mut cluster, &acme);
@@ -179,8 +235,8 @@ fn nothing_commits_after_sqlite_has_rolled_back_a_transaction_in_a_batch() {
     wait_asleep(&mut cluster, &acme);
     let mut stream = Connection::new(&cluster, 0);
     stream.address = at(cluster.address(0), "acme");
-    let large = "INSERT INTO t VALUES(zeroblob(20000000))";
-    stream.run(&["CREATE TABLE t(v)", BEGIN, ADD]);
+    let large = "INSERT INTO t(v) VALUES(zeroblob(20000000))";
+    stream.run(&[CREATE, BEGIN, ADD]);
     stream.fails(large, "SQLITE_FULL");
     stream.fails(ADD, "SQLITE_FULL");
     stream.run(&["ROLLBACK", BEGIN, ADD]);

@@ -121,7 +121,10 @@ impl Trial {
             }
             let (request, expected) = session.execute(&sql);
             let response = session.stream.request(&self.any_address(), &request);
-            let [observed, expected] = [observed(response), expected].map(without_rowid);
+            let (observed, mut expected) = (observed(response), expected);
+            if observed.get("rowid") == Some(&Value::Null) {
+                expected["rowid"] = Value::Null;
+            }
             println!("  {sql}\n    {observed}");
             assert!(observed == expected, "SQLite returns\n    {expected}");
             has_ended = sql == "COMMIT" || session.oracle.is_autocommit();
@@ -221,11 +224,6 @@ impl Trial {
             feed.check(self.cluster.address(self.leader), &snapshot);
         }
     }
-}
-
-fn without_rowid(mut result: Value) -> Value {
-    result["rowid"] = Value::Null;
-    result
 }
 
 #[test]
