@@ -15,7 +15,7 @@ pub enum Orm {
     Save,
     /// Inserts a row with a UUID as its key.
     SaveUuid,
-    /// Reads one account, updates two, and inserts into a table without a key.
+    /// Reads one account, updates two, and inserts a row with a UUID as its key.
     Transfer,
     /// Reads and then updates the same row as all other clients.
     HotRow,
@@ -24,7 +24,8 @@ pub enum Orm {
 /// The tables beside those of the other workloads, in SQL that PostgreSQL accepts too.
 pub const TABLES: [&str; 4] = [
     "CREATE TABLE IF NOT EXISTS bench_uuids(id TEXT PRIMARY KEY, n BIGINT)",
-    "CREATE TABLE IF NOT EXISTS bench_transfers(source BIGINT, target BIGINT)",
+    "CREATE TABLE IF NOT EXISTS bench_transfers(id TEXT PRIMARY KEY, source BIGINT, \
+     target BIGINT)",
     "CREATE TABLE IF NOT EXISTS bench_hot(n BIGINT)",
     "INSERT INTO bench_hot SELECT 0 WHERE NOT EXISTS (SELECT * FROM bench_hot)",
 ];
@@ -41,7 +42,7 @@ impl Orm {
                 "SELECT n FROM bench_rows WHERE id = :a",
                 "UPDATE bench_rows SET n = n - 1 WHERE id = :a",
                 "UPDATE bench_rows SET n = n + 1 WHERE id = :b",
-                "INSERT INTO bench_transfers VALUES(:a, :b)",
+                "INSERT INTO bench_transfers VALUES(:uuid, :a, :b)",
             ],
             Self::HotRow => &["SELECT n FROM bench_hot", "UPDATE bench_hot SET n = n + 1"],
         }
