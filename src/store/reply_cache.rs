@@ -21,6 +21,7 @@
 //! A batch that changes nothing still gets a log entry if a client supplied a key, because a retry
 //! of the write could change something.
 
+mod generation;
 mod journal;
 pub(crate) mod legacy_settings;
 mod stored_reply;

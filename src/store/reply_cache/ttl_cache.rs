@@ -11,16 +11,17 @@
 //! Only [`TtlCache::sync`] writes to the journals. Until then the Raft log has the replies, so
 //! inserts and lookups never wait for the disk.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use super::generation::{Generation, frames};
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
 use crate::identity::write_durably;
@@ -48,22 +49,6 @@ struct Generations {
     horizon: u64,
 }
 
-#[derive(Default)]
-struct Generation {
-    number: u64,
-    /// The frames that are not in the journal yet.
-    unwritten: Vec<u8>,
-    entries: HashMap<u128, CacheEntry>,
-    bytes: usize,
-    last_index: u64,
-}
-
-struct CacheEntry {
-    content: u64,
-    index: u64,
-    reply: Box<[u8]>,
-}
-
 /// The result of a lookup.
 pub(super) enum Found {
     Miss,
@@ -81,10 +66,7 @@ impl TtlCache {
         let mut journals = BTreeMap::new();
         for number in numbers(dir, name)? {
             let path = path(dir, name, number);
-            let mut generation = Generation {
-                number,
-                ..Generation::default()
-            };
+            let mut generation = Generation::new(number);
             let recovered = recover(&path, |index, metadata| {
                 for cached in MetadataReader(metadata) {
                     generation.put(index, cached);
@@ -97,6 +79,7 @@ impl TtlCache {
                 continue;
             }
             recovered?;
+            generation.written_bytes = generation.records.len();
             journals.insert(number, Journal::open(path)?);
             generations.push(generation);
         }
@@ -138,7 +121,7 @@ impl TtlCache {
 
     fn publish(&self, state: &Generations) {
         if let Some(share) = self.share.get() {
-            share.set(state.young.bytes + state.old.bytes);
+            share.set(state.young.bytes() + state.old.bytes());
         }
     }
 
@@ -158,12 +141,13 @@ impl TtlCache {
     }
 
     pub(super) fn find(&self, key: IdempotencyKey) -> Found {
-        match self.state.lock().get(key.id) {
+        let state = self.state.lock();
+        match state.young.get(key.id).or_else(|| state.old.get(key.id)) {
             None => Found::Miss,
-            Some(entry) if entry.content != key.content => Found::KeyReused,
-            Some(entry) => Found::Hit {
-                index: entry.index,
-                reply: entry.reply.clone(),
+            Some((_, cached)) if cached.key != key => Found::KeyReused,
+            Some((index, cached)) => Found::Hit {
+                index,
+                reply: cached.reply().into(),
             },
         }
     }
@@ -198,12 +182,8 @@ impl TtlCache {
     /// `last_commit` and the number of replies from `horizon` to it, as little-endian integers.
     fn extent(&self, horizon: u64, last_commit: u64) -> Vec<u8> {
         let state = self.state.lock();
-        let entries = state
-            .old
-            .entries
-            .values()
-            .chain(state.young.entries.values());
-        let count = entries.filter(|entry| horizon < entry.index && entry.index <= last_commit);
+        let indexes = state.old.indexes().chain(state.young.indexes());
+        let count = indexes.filter(|index| horizon < *index && *index <= last_commit);
         [last_commit, count.count() as u64]
             .map(u64::to_le_bytes)
             .concat()
@@ -228,10 +208,7 @@ impl TtlCache {
 
     fn rotate(&self, state: &mut Generations) {
         let date = if self.is_dated { unix_seconds() } else { 0 };
-        let next = Generation {
-            number: state.young.number.max(date) + 1,
-            ..Generation::default()
-        };
+        let next = Generation::new(state.young.number.max(date) + 1);
         state.horizon = state.horizon.max(state.old.last_index);
         state.old = std::mem::replace(&mut state.young, next);
         state.since = Instant::now();
@@ -241,7 +218,7 @@ impl TtlCache {
     /// The memory that the entries use.
     pub(super) fn bytes(&self) -> usize {
         let state = self.state.lock();
-        state.young.bytes + state.old.bytes
+        state.young.bytes() + state.old.bytes()
     }
 
     /// Like [`Self::bytes`], without the entries that have outlived the TTL but are not dropped
@@ -249,8 +226,8 @@ impl TtlCache {
     pub(super) fn unexpired_bytes(&self) -> usize {
         let state = self.state.lock();
         match state.since.elapsed() {
-            age if age <= self.ttl => state.young.bytes + state.old.bytes,
-            age if age / 2 <= self.ttl => state.young.bytes,
+            age if age <= self.ttl => state.young.bytes() + state.old.bytes(),
+            age if age / 2 <= self.ttl => state.young.bytes(),
             _ => 0,
         }
     }
@@ -261,13 +238,9 @@ impl TtlCache {
         }
         let mut state = self.state.lock();
         self.expire(&mut state);
-        let young = &mut state.young;
-        let mut metadata = Vec::new();
         for cached in replies {
-            metadata.extend_from_slice(cached.bytes);
-            young.put(index, *cached);
+            state.young.put(index, *cached);
         }
-        young.unwritten.extend(journal::frame(index, &metadata));
         self.publish(&state);
     }
 
@@ -275,7 +248,8 @@ impl TtlCache {
     pub(super) fn sync(&self) -> Result<(), Error> {
         let mut journals = self.journals.lock();
         let unwritten = self.unwritten();
-        for (&number, frames) in unwritten.iter().filter(|(_, frames)| !frames.is_empty()) {
+        for (&number, records) in unwritten.iter().filter(|(_, records)| !records.is_empty()) {
+            let frames = &frames(records).collect::<Vec<_>>().concat();
             disk_call(DiskTarget::Checkpoint, || match journals.entry(number) {
                 Entry::Occupied(open) => open.into_mut().append(frames),
                 Entry::Vacant(missing) => {
@@ -288,7 +262,7 @@ impl TtlCache {
                 .into_iter()
                 .find(|generation| generation.number == number)
             {
-                written.unwritten = written.unwritten.split_off(frames.len());
+                written.written_bytes += records.len();
             }
         }
         let live = journals.iter_mut();
@@ -314,14 +288,8 @@ impl TtlCache {
             if journal::is_intact(journal.path()) {
                 continue;
             }
-            let state = self.state.lock();
-            let frames: Vec<u8> = [&state.old, &state.young]
-                .into_iter()
-                .filter(|generation| generation.number == *number)
-                .flat_map(|generation| &generation.entries)
-                .flat_map(|(id, entry)| entry.frame(*id))
-                .collect();
-            drop(state);
+            let records = self.records(|generation| generation.number == *number);
+            let frames = frames(&records).collect::<Vec<_>>().concat();
             write_durably(&self.dir, &format!("{}.{number}", self.name), &frames)?;
             *journal = Journal::open(journal.path().to_owned())?;
             journal.sync()?;
@@ -333,68 +301,26 @@ impl TtlCache {
     /// Returns the replies of both generations as chunks of frames. They come from memory, because
     /// a journal may have become corrupt since it was read.
     pub(super) fn export_chunks(&self) -> Vec<Bytes> {
-        let mut ids: Vec<u128> = {
-            let state = self.state.lock();
-            let ids = state.old.entries.keys().chain(state.young.entries.keys());
-            ids.copied().collect()
-        };
-        let mut chunks = Vec::new();
-        while !ids.is_empty() {
-            // Commits need the lock, so they get a turn after each chunk.
-            let state = self.state.lock();
-            let mut chunk = Vec::new();
-            while chunk.len() < CHUNK_BYTES
-                && let Some(id) = ids.pop()
-            {
-                chunk.extend(state.get(id).map_or(Vec::new(), |entry| entry.frame(id)));
-            }
-            MutexGuard::unlock_fair(state);
-            chunks.push(chunk.into());
-        }
-        chunks
+        frames(&self.records(|_| true)).map(Bytes::from).collect()
     }
 
-    /// Copies the unwritten frames of each generation, by its number.
+    /// Copies the records of the selected generations, so that commits need not wait for their
+    /// encoding.
+    fn records(&self, is_selected: impl Fn(&&Generation) -> bool) -> Vec<u8> {
+        let state = self.state.lock();
+        let selected = [&state.old, &state.young].into_iter().filter(is_selected);
+        let records = selected.map(|generation| &generation.records[..]);
+        records.collect::<Vec<_>>().concat()
+    }
+
+    /// Copies the records that are not in a journal yet, by the number of their generation.
     fn unwritten(&self) -> BTreeMap<u64, Vec<u8>> {
         let state = self.state.lock();
-        let mut unwritten = BTreeMap::from([(state.old.number, state.old.unwritten.clone())]);
+        let copy = |of: &Generation| (of.number, of.records[of.written_bytes..].to_vec());
+        let mut unwritten = BTreeMap::new();
         // Before the first expiry, the empty old generation has the number of the young one.
-        unwritten.insert(state.young.number, state.young.unwritten.clone());
+        unwritten.extend([&state.old, &state.young].map(copy));
         unwritten
-    }
-}
-
-impl Generations {
-    fn get(&self, id: u128) -> Option<&CacheEntry> {
-        (self.young.entries.get(&id)).or_else(|| self.old.entries.get(&id))
-    }
-}
-
-impl CacheEntry {
-    fn frame(&self, id: u128) -> Vec<u8> {
-        let key = IdempotencyKey {
-            id,
-            content: self.content,
-        };
-        let reply = Some(&*self.reply).filter(|reply| !reply.is_empty());
-        let mut metadata = Vec::new();
-        super::put(&mut metadata, key, reply);
-        journal::frame(self.index, &metadata)
-    }
-}
-
-impl Generation {
-    fn put(&mut self, index: u64, cached: CachedReply<'_>) {
-        let entry = CacheEntry {
-            content: cached.key.content,
-            index,
-            reply: cached.reply().into(),
-        };
-        self.last_index = self.last_index.max(index);
-        let bytes = ENTRY_BYTES + entry.reply.len();
-        if self.entries.insert(cached.key.id, entry).is_none() {
-            self.bytes += bytes;
-        }
     }
 }
 
@@ -442,10 +368,6 @@ fn unix_seconds() -> u64 {
 }
 
 const HORIZON_FILE: &str = "horizon";
-/// Comparable to the size of a frame of snapshot pages.
-const CHUNK_BYTES: usize = 512 << 10;
-/// Estimated hash table overhead per entry, excluding the reply.
-const ENTRY_BYTES: usize = 100;
 const ADVICE: &str = "rebuild the node from its peers, or remove this file if no client will \
      retry an earlier write";
 
@@ -516,7 +438,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ttl = Duration::from_secs(2);
         let cache = TtlCache::open(dir.path(), "named", ttl).unwrap();
-        cache.state.lock().young.bytes = 1001;
+        cache.state.lock().young.records = vec![0; 1001];
         for is_full in [true, false] {
             cache.state.lock().since -= 2 * ttl;
             assert_eq!(cache.is_full(1000), is_full);
