@@ -79,7 +79,7 @@ impl HostBudgets {
             backups: Pool::new(COMMON_BACKUPS),
             mounts: Pool::new(memory.mounts() - reserved_mounts),
             waiting_writes: Pool::new(write_bytes).guaranteeing(GUARANTEED_WRITE_BYTES),
-            replies: [replies(), replies()],
+            replies: [replies(), replies(), replies()],
             idle_readers: Pool::new(idle_bytes).guaranteeing(GUARANTEED_IDLE_BYTES),
             retained_entries: Pool::new(entries).guaranteeing(memory::GUARANTEED_ENTRIES),
             disk: DiskClaims::default(),

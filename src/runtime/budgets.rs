@@ -16,8 +16,9 @@ pub struct Budgets {
     pub mounts: Pool,
     /// The bytes of the writes that wait for the writer thread.
     pub waiting_writes: Pool,
-    /// The bytes of cached replies, for the keys of clients and for generated keys.
-    pub replies: [Pool; 2],
+    /// The bytes of cached replies, for the keys of clients, for generated keys, and for the
+    /// decisions of concurrent transactions.
+    pub replies: [Pool; 3],
     /// The bytes of SQLite's heap that idle transactions hold.
     pub idle_readers: Pool,
     /// The log entries that are retained for change data capture.

@@ -68,7 +68,7 @@ impl MemoryLimit {
             ),
             ("connections", self.connections() * CONNECTION_BYTES),
             ("queued writes", self.queued_writes_bytes()),
-            ("cached replies", 2 * self.reply_cache_bytes()),
+            ("cached replies", 3 * self.reply_cache_bytes()),
             ("recent log entries", self.log_cache_bytes()),
             ("large transaction", size(self.spool_bytes())),
             ("feeds that read the log", self.reading_feeds() * feed_bytes),
@@ -213,10 +213,10 @@ impl MemoryLimit {
         self.part(48, 40 << 20) as u64
     }
 
-    /// The cached replies of all databases, for each of the two kinds of key.
+    /// The cached replies of all databases, for each of the three kinds.
     #[must_use]
     pub fn reply_cache_bytes(self) -> usize {
-        self.part(48, 512 << 20)
+        self.part(72, (1 << 30) / 3)
     }
 
     /// The most recent log entries.
@@ -288,7 +288,7 @@ pub const SMALL_ENTRY_BYTES: usize = 512 << 10;
 /// The recent log entries of each of the [`MemoryLimit::open_databases`].
 pub const SMALL_LOG_CACHE_BYTES: usize = 128 << 10;
 /// A database can cache about a thousand replies of each kind, however many the others have.
-pub const GUARANTEED_REPLY_BYTES: usize = 128 << 10;
+pub const GUARANTEED_REPLY_BYTES: usize = (256 << 10) / 3;
 /// The log entries that a database can retain, however many the others do.
 pub const GUARANTEED_ENTRIES: usize = 1024;
 
@@ -307,7 +307,7 @@ const MOUNT_BYTES: usize = 512 << 10;
 const RECORD_BYTES: usize = 1 << 10;
 /// What an open database can keep outside SQLite's heap and the pools.
 const OPEN_DATABASE_BYTES: usize =
-    SMALL_LOG_CACHE_BYTES + 2 * GUARANTEED_REPLY_BYTES + GUARANTEED_ENTRIES * INDEX_ENTRY_BYTES;
+    SMALL_LOG_CACHE_BYTES + 3 * GUARANTEED_REPLY_BYTES + GUARANTEED_ENTRIES * INDEX_ENTRY_BYTES;
 
 #[cfg(test)]
 mod tests {

@@ -18,6 +18,10 @@
 //!
 //! The [`Settings`] record may precede them. Its ID is one that no write has, and it is not cached.
 //!
+//! The replies after the entry `DECISIONS` are *decisions*: the commits and conflicts of concurrent
+//! transactions. They have a budget of their own, and are evicted early if it is full. That is safe
+//! because the *horizon* rises, and a transaction from before the horizon never writes again.
+//!
 //! A batch that changes nothing still gets a log entry if a client supplied a key, because a retry
 //! of the write could change something.
 
@@ -28,7 +32,8 @@ mod stored_reply;
 mod ttl_cache;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,13 +41,14 @@ use bytes::Bytes;
 use ttl_cache::{Found, TtlCache};
 
 use mutants::Bug;
+use pages::{DiskTarget, disk_call};
 use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::error::Error;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::pool::Pool;
 use runtime::requests::RequestError;
 use runtime::session::TransactionId;
-use sql::{Reply, Segment, StepError};
+use sql::{Reply, Segment, StatementResult, StepError, Stop};
 use wal::Settings;
 
 use crate::transaction::{ended_earlier, expired, lost};
@@ -62,6 +68,10 @@ pub enum CacheLookup {
 pub struct ReplyCache {
     named: TtlCache,
     generated: TtlCache,
+    decisions: TtlCache,
+    horizon_file: PathBuf,
+    /// Whether the latest replies for generated keys came with the entry [`DECISIONS`].
+    leader_evicts: AtomicBool,
 }
 
 impl ReplyCache {
@@ -76,6 +86,9 @@ impl ReplyCache {
         Ok(Self {
             named: TtlCache::open(&dir, "named", CLIENT_KEY_TTL)?,
             generated: TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?,
+            decisions: TtlCache::open(&dir, "decisions", GENERATED_KEY_TTL)?,
+            horizon_file: dir.join("horizon"),
+            leader_evicts: AtomicBool::new(false),
         })
     }
 
@@ -85,21 +98,43 @@ impl ReplyCache {
         if options.close_mode == CloseMode::Sleep {
             cache.named.resume_after_sleep();
             cache.generated.resume_after_sleep();
+            cache.decisions.resume_after_sleep();
         }
         Ok(cache)
     }
 
     /// Limits the cache, which is unlimited during recovery. Other databases never evict a reply.
-    pub fn share(&self, [named, generated]: &[Pool; 2]) {
+    pub fn share(&self, [named, generated, decisions]: &[Pool; 3]) {
         self.named.share(named);
         self.generated.share(generated);
+        self.decisions.share(decisions);
     }
 
     /// Drops the replies for generated keys if all have expired, and saves the horizon for the next
     /// opening. No write may be in progress. Blocks.
+    ///
+    /// The file is one frame of a journal, with the horizon as its index and `extent` as its
+    /// metadata. It needs no sync, because an outdated one does not match the cache.
     pub fn prepare_sleep(&self, last_commit: u64) {
         self.generated.drop_expired();
-        self.generated.save_horizon(last_commit);
+        self.decisions.drop_expired();
+        let horizon = self.horizon();
+        let frame = journal::frame(horizon, &self.extent(horizon, last_commit));
+        let write = || fs::write(&self.horizon_file, frame);
+        // Without the file, the transactions that are open now report an unknown outcome.
+        drop(disk_call(DiskTarget::Checkpoint, write));
+    }
+
+    /// The log index after which the cache has the outcome of every transaction.
+    fn horizon(&self) -> u64 {
+        self.generated.horizon().max(self.decisions.horizon())
+    }
+
+    /// `last_commit` and the number of replies from `horizon` to it, as little-endian integers.
+    fn extent(&self, horizon: u64, last_commit: u64) -> Vec<u8> {
+        let count = |cache: &TtlCache| cache.count(horizon, last_commit) as u64;
+        let count = count(&self.generated) + count(&self.decisions);
+        [last_commit, count].map(u64::to_le_bytes).concat()
     }
 
     /// Whether optional replies should be omitted, to leave capacity for those of forwarded writes.
@@ -109,17 +144,32 @@ impl ReplyCache {
 
     /// Whether forwarded writes should go without a generated key, to leave capacity for the
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
+    ///
+    /// A leader of 0.5.0 counts more bytes for a reply, and can be full at three quarters.
     pub fn is_crowded(&self) -> bool {
-        self.generated.unexpired_bytes() > self.generated.limit() / 4 * 3
+        self.generated.unexpired_bytes() > self.generated.limit() / 5 * 3
+    }
+
+    /// Whether the leader may run out of capacity for decisions. Only release 0.5.0 can: it keeps
+    /// them with the generated keys, and so does this cache while it follows such a leader.
+    pub fn may_reject_decisions(&self) -> bool {
+        !self.leader_evicts.load(Ordering::Relaxed) && self.is_crowded()
     }
 
     /// Looks up a key. The result is authoritative only on the leader, which has applied all
     /// commits.
     pub fn lookup(&self, key: IdempotencyKey) -> CacheLookup {
-        let cache = self.cache(key);
-        let bytes_max = cache.limit();
-        match cache.find(key) {
-            Found::Miss if cache.is_full(bytes_max) => {
+        self.lookup_within(key, self.cache(key).limit())
+    }
+
+    /// Like [`Self::lookup`], for the commit key of a concurrent transaction, which always fits.
+    pub(crate) fn lookup_decision(&self, key: IdempotencyKey) -> CacheLookup {
+        self.lookup_within(key, usize::MAX)
+    }
+
+    fn lookup_within(&self, key: IdempotencyKey, bytes_max: usize) -> CacheLookup {
+        match self.find(key) {
+            Found::Miss if self.cache(key).is_full(bytes_max) => {
                 CacheLookup::Rejected(RequestError::Overloaded(format!(
                     "cached replies for idempotency keys exceed {} MiB",
                     (bytes_max >> 20).max(1)
@@ -151,10 +201,13 @@ impl ReplyCache {
         self.generated.raise_horizon(index);
     }
 
-    /// Sets the horizon of a cache that has just been opened.
+    /// Sets the horizon of a cache that has just been opened. The saved one is valid if nothing has
+    /// committed since, and no reply after it has been lost.
     pub(crate) fn restore_horizon(&self, last_commit: u64) {
-        let saved = self.generated.saved_horizon(last_commit);
-        self.raise_horizon(saved.unwrap_or(last_commit));
+        let bytes = fs::read(&self.horizon_file).unwrap_or_default();
+        let saved = journal::first(&bytes)
+            .filter(|(horizon, extent, _)| *extent == self.extent(*horizon, last_commit));
+        self.raise_horizon(saved.map_or(last_commit, |(horizon, ..)| horizon));
     }
 
     /// Fails unless a replayed transaction is certain to be still open. No clock is involved.
@@ -162,7 +215,7 @@ impl ReplyCache {
         let Some(replay) = &segment.replay else {
             return Ok(());
         };
-        let index_of = |key| match self.generated.find(key) {
+        let index_of = |key| match self.find(key) {
             Found::Hit { index, .. } => Some(index),
             Found::Miss | Found::KeyReused => None,
         };
@@ -171,10 +224,11 @@ impl ReplyCache {
         }
         let is_replaced = index_of(IdempotencyKey::LAST_LOAD) > Some(replay.open_at_index);
         // The horizon is read last, because the keys may expire at any time.
-        let is_forgotten = self.generated.horizon() > replay.open_at_index
-            && !mutants::is(Bug::ExpiredTransactionRuns);
+        let is_forgotten =
+            self.horizon() > replay.open_at_index && !mutants::is(Bug::ExpiredTransactionRuns);
         if is_forgotten && replay.may_repeat_writes {
-            let reason = "it paused for a minute, or while the database was reopened";
+            let reason = "it paused for a minute, for more commits than -memory-limit lets the \
+                 leader remember, or while the database was reopened";
             Err(expired(reason, segment.may_commit()))
         } else if is_replaced && (replay.may_repeat_writes || replay.history.steps().count() > 0) {
             Err(lost("data was loaded into the database"))
@@ -193,56 +247,86 @@ impl ReplyCache {
         &self,
         writes: impl IntoIterator<Item = (Option<IdempotencyKey>, bool, &'a Reply)>,
     ) -> Vec<u8> {
-        let mut metadata = Vec::new();
+        let (mut metadata, mut decisions) = (Vec::new(), Vec::new());
         for (key, is_atomic, reply) in writes {
-            // A lower ID would be read as settings. Only a faulty peer forwards one.
-            let key = key.filter(|key| key.id >= IdempotencyKey::ID_MIN);
+            // Only a faulty peer forwards a key that would be read as settings or as a separator.
+            let key = key.filter(|key| key.id >= IdempotencyKey::ID_MIN && *key != DECISIONS);
             let (Some(key), None) = (key, &reply.error) else {
                 continue;
             };
+            if key.is_generated() && decisions.is_empty() {
+                put(&mut decisions, DECISIONS, None);
+            }
+            let bytes = metadata.len() + decisions.len();
+            let (cache, section) = if key.is_generated() && is_decision(reply) {
+                (&self.decisions, &mut decisions)
+            } else {
+                (self.cache(key), &mut metadata)
+            };
             // Long replies must not displace short ones, nor make the entry too large.
             let has_space = || {
-                let cache = self.cache(key);
-                metadata.len() < LONG_REPLIES_BYTES_MAX
-                    && cache.unexpired_bytes() + metadata.len() < cache.limit() / 4
+                bytes < LONG_REPLIES_BYTES_MAX
+                    && cache.unexpired_bytes() + bytes < cache.limit() / 4
             };
             let encoded = stored_reply::encode(reply, REPLY_BYTES_MAX);
             match encoded.filter(|encoded| encoded.len() <= SHORT_REPLY_BYTES_MAX || has_space()) {
                 None if is_atomic && reply.errors().next().is_some() => {}
-                encoded => put(&mut metadata, key, encoded.as_deref()),
+                encoded => put(section, key, encoded.as_deref()),
             }
         }
+        metadata.append(&mut decisions);
         metadata
     }
 
     /// Stores the cached replies in the metadata of the committed delta at `index`.
     pub fn insert(&self, index: u64, metadata: &[u8]) {
-        let (generated, named): (Vec<_>, Vec<_>) = MetadataReader(metadata)
-            .filter(|cached| cached.key.id >= IdempotencyKey::ID_MIN)
+        let mut replies =
+            MetadataReader(metadata).filter(|cached| cached.key.id >= IdempotencyKey::ID_MIN);
+        let (generated, named): (Vec<_>, Vec<_>) = (replies.by_ref())
+            .take_while(|cached| cached.key != DECISIONS)
             .partition(|cached| cached.key.is_generated());
+        let has_separator = MetadataReader(metadata).any(|cached| cached.key == DECISIONS);
+        if has_separator || !generated.is_empty() {
+            self.leader_evicts.store(has_separator, Ordering::Relaxed);
+        }
         self.named.insert(index, &named);
         self.generated.insert(index, &generated);
+        self.decisions.insert(index, &replies.collect::<Vec<_>>());
+        self.decisions.evict();
     }
 
     /// Makes all cached entries durable. Blocks.
     pub fn sync(&self) -> Result<(), Error> {
         self.named.sync()?;
-        self.generated.sync()
+        self.generated.sync()?;
+        self.decisions.sync()
     }
 
     /// Writes missing and corrupt journals again, and returns whether there were any. Blocks.
     pub fn repair(&self) -> Result<bool, Error> {
-        Ok(self.named.repair()? | self.generated.repair()?)
+        Ok(self.named.repair()? | self.generated.repair()? | self.decisions.repair()?)
     }
 
     /// Exports the whole cache for a snapshot, in chunks that each fit into a frame. Blocks.
     pub fn export_chunks(&self) -> Vec<Bytes> {
-        [self.named.export_chunks(), self.generated.export_chunks()].concat()
+        let mut separator = Vec::new();
+        put(&mut separator, DECISIONS, None);
+        let mut chunks = self.named.export_chunks(&[]);
+        chunks.extend(self.generated.export_chunks(&[]));
+        chunks.extend(self.decisions.export_chunks(&separator));
+        chunks
     }
 
     /// Imports a chunk that a peer produced with [`Self::export_chunks`].
     pub fn import_chunk(&self, chunk: &[u8]) {
         journal::read(chunk, |index, metadata| self.insert(index, metadata));
+    }
+
+    fn find(&self, key: IdempotencyKey) -> Found {
+        match self.cache(key).find(key) {
+            Found::Miss if key.is_generated() => self.decisions.find(key),
+            found => found,
+        }
     }
 
     fn cache(&self, key: IdempotencyKey) -> &TtlCache {
@@ -313,6 +397,14 @@ pub(crate) fn is_traced(metadata: &[u8]) -> bool {
     MetadataReader(metadata).any(|cached| cached.key.is_traced())
 }
 
+/// Whether this is the reply to the COMMIT of a concurrent transaction that has not taken the lock.
+fn is_decision(reply: &Reply) -> bool {
+    reply.outcomes.iter().any(|outcome| {
+        matches!(&outcome.result, StatementResult::Steps(progress)
+            if matches!(progress.stop, Stop::Decided(_) | Stop::Conflict(_)))
+    })
+}
+
 fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
     let length = encoded.map_or(TOO_LONG, |encoded| {
         u16::try_from(encoded.len()).expect("at most REPLY_BYTES_MAX")
@@ -325,6 +417,12 @@ fn put(metadata: &mut Vec<u8>, key: IdempotencyKey, encoded: Option<&[u8]>) {
 
 /// The cache's subdirectory in the data directory.
 pub const DIRECTORY: &str = "receipts";
+/// Precedes the decisions in all metadata with a generated key, even if there are none. Release
+/// 0.5.0 does not write it, and reads it as one more reply.
+const DECISIONS: IdempotencyKey = IdempotencyKey {
+    id: IdempotencyKey::LAST_LOAD.id + 1,
+    content: 0,
+};
 /// The size of the ID, content and length fields.
 const HEAD_BYTES: usize = 26;
 const TOO_LONG: u16 = u16::MAX;

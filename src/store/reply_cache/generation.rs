@@ -64,14 +64,15 @@ impl Generation {
     }
 }
 
-/// Encodes `records` as frames of a journal, in chunks of a bounded size.
-pub(super) fn frames(mut records: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+/// Encodes `records` as frames of a journal, in chunks of a bounded size. The metadata of each
+/// frame begins with `prefix`.
+pub(super) fn frames(mut records: &[u8], prefix: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     std::iter::from_fn(move || {
         let mut chunk = Vec::new();
         while chunk.len() < CHUNK_BYTES
             && let Some((index, _)) = record_at(records, 0)
         {
-            let mut metadata = Vec::new();
+            let mut metadata = prefix.to_vec();
             while metadata.len() < CHUNK_BYTES
                 && let Some((_, cached)) = record_at(records, 0).filter(|next| next.0 == index)
             {

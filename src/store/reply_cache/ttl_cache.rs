@@ -161,32 +161,23 @@ impl TtlCache {
         state.horizon = state.horizon.max(index);
     }
 
-    /// Writes the file `horizon`, which is one frame of a journal. Its index is the horizon, and
-    /// its metadata is [`Self::extent`]. The file needs no sync, because an outdated one does not
-    /// match the cache.
-    pub(super) fn save_horizon(&self, last_commit: u64) {
-        let horizon = self.horizon();
-        let frame = journal::frame(horizon, &self.extent(horizon, last_commit));
-        let write = || fs::write(self.dir.join(HORIZON_FILE), frame);
-        // Without the file, the transactions that are open now report an unknown outcome.
-        drop(disk_call(DiskTarget::Checkpoint, write));
-    }
-
-    /// The saved horizon, if nothing has committed since, and no reply after it has been lost.
-    pub(super) fn saved_horizon(&self, last_commit: u64) -> Option<u64> {
-        let bytes = fs::read(self.dir.join(HORIZON_FILE)).ok()?;
-        let (horizon, extent, _) = journal::first(&bytes)?;
-        (extent == self.extent(horizon, last_commit)).then_some(horizon)
-    }
-
-    /// `last_commit` and the number of replies from `horizon` to it, as little-endian integers.
-    fn extent(&self, horizon: u64, last_commit: u64) -> Vec<u8> {
+    /// The number of replies with a log index after `after`, up to `last`.
+    pub(super) fn count(&self, after: u64, last: u64) -> usize {
         let state = self.state.lock();
         let indexes = state.old.indexes().chain(state.young.indexes());
-        let count = indexes.filter(|index| horizon < *index && *index <= last_commit);
-        [last_commit, count.count() as u64]
-            .map(u64::to_le_bytes)
-            .concat()
+        indexes
+            .filter(|index| after < *index && *index <= last)
+            .count()
+    }
+
+    /// Drops the old generation when it expires, or once the young one has half of the limit.
+    pub(super) fn evict(&self) {
+        let mut state = self.state.lock();
+        match state.young.bytes() {
+            0 if state.old.bytes() == 0 => {}
+            bytes if bytes > self.limit() / 2 => self.rotate(&mut state),
+            _ => self.expire(&mut state),
+        }
     }
 
     /// Whether new keys must be rejected. Committed replies are inserted regardless.
@@ -249,7 +240,7 @@ impl TtlCache {
         let mut journals = self.journals.lock();
         let unwritten = self.unwritten();
         for (&number, records) in unwritten.iter().filter(|(_, records)| !records.is_empty()) {
-            let frames = &frames(records).collect::<Vec<_>>().concat();
+            let frames = &frames(records, &[]).collect::<Vec<_>>().concat();
             disk_call(DiskTarget::Checkpoint, || match journals.entry(number) {
                 Entry::Occupied(open) => open.into_mut().append(frames),
                 Entry::Vacant(missing) => {
@@ -289,7 +280,7 @@ impl TtlCache {
                 continue;
             }
             let records = self.records(|generation| generation.number == *number);
-            let frames = frames(&records).collect::<Vec<_>>().concat();
+            let frames = frames(&records, &[]).collect::<Vec<_>>().concat();
             write_durably(&self.dir, &format!("{}.{number}", self.name), &frames)?;
             *journal = Journal::open(journal.path().to_owned())?;
             journal.sync()?;
@@ -300,8 +291,10 @@ impl TtlCache {
 
     /// Returns the replies of both generations as chunks of frames. They come from memory, because
     /// a journal may have become corrupt since it was read.
-    pub(super) fn export_chunks(&self) -> Vec<Bytes> {
-        frames(&self.records(|_| true)).map(Bytes::from).collect()
+    pub(super) fn export_chunks(&self, prefix: &[u8]) -> Vec<Bytes> {
+        frames(&self.records(|_| true), prefix)
+            .map(Bytes::from)
+            .collect()
     }
 
     /// Copies the records of the selected generations, so that commits need not wait for their
@@ -367,7 +360,6 @@ fn unix_seconds() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
 }
 
-const HORIZON_FILE: &str = "horizon";
 const ADVICE: &str = "rebuild the node from its peers, or remove this file if no client will \
      retry an earlier write";
 
@@ -449,7 +441,7 @@ mod tests {
     fn long_replies_take_at_most_a_quarter() {
         let dir = tempfile::tempdir().unwrap();
         let reply_cache = ReplyCache::open(dir.path()).unwrap();
-        reply_cache.share(&[Pool::new(0).reserving(400_000), Pool::new(0)]);
+        reply_cache.share(&[Pool::new(0).reserving(400_000), Pool::new(0), Pool::new(0)]);
         let mut long = reply(1);
         long.outcomes[0].result = StatementResult::Failed("x".repeat(30_000).into());
         for batch in [0..2, 2..9] {
@@ -477,6 +469,20 @@ mod tests {
             lookup,
             CacheLookup::Rejected(RequestError::ReplyNotCached(9))
         ));
+    }
+
+    #[test]
+    fn only_a_leader_of_0_5_0_can_lack_capacity_for_decisions() {
+        let dir = tempfile::tempdir().unwrap();
+        let reply_cache = ReplyCache::open(dir.path()).unwrap();
+        reply_cache.share(&[(); 3].map(|()| Pool::new(0)));
+        let key = IdempotencyKey { id: 99, content: 0 };
+        let current = reply_cache.batch_metadata([(Some(key), false, &reply(1))]);
+        let without_separator = MetadataReader(&current).next().unwrap().bytes;
+        for metadata in [without_separator, &current, without_separator] {
+            reply_cache.insert(1, metadata);
+            assert_eq!(reply_cache.may_reject_decisions(), metadata != current);
+        }
     }
 
     /// Caches a reply, and flips a bit in its journal.

@@ -136,7 +136,11 @@ impl WriteBatch {
         let mut seen_keys = HashSet::new();
         self.requests.retain(|request| {
             if let Some(key) = request.waiter.key.filter(|_| !is_repeated) {
-                match reply_cache.lookup_request(key, request.runs_alone) {
+                let lookup = match request.program.replay() {
+                    Some(_) => reply_cache.lookup_decision(key),
+                    None => reply_cache.lookup_request(key, request.runs_alone),
+                };
+                match lookup {
                     CacheLookup::Miss => is_repeated = !seen_keys.insert(key.id),
                     CacheLookup::Hit(reply, index) => {
                         request.waiter.respond(Ok((reply, Some(index))));

@@ -53,7 +53,7 @@ impl Runner {
         // A full cache would reject the commit key.
         let has_space = || {
             slot.replica()
-                .is_ok_and(|replica| !replica.store.reply_cache.is_crowded())
+                .is_ok_and(|replica| !replica.store.reply_cache.may_reject_decisions())
         };
         if is_concurrent && has_space() {
             Locking::Concurrent

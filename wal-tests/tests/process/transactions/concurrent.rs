@@ -173,6 +173,30 @@ fn request_with_commit_ends_the_transaction_once() {
     cluster.assert_healthy_logs();
 }
 
+/// Long results fill the reply cache with a thousand writes, as tens of thousands of short ones do.
+#[test]
+fn sustained_load_neither_takes_the_lock_nor_repeats_a_commit() {
+    const WRITES: usize = 1200;
+    let cluster = start(2, &["-memory-limit", "256MiB"]);
+    let mut stream = Connection::new(&cluster, 1);
+    let long = format!("{ADD} RETURNING zeroblob(3500)");
+    stream.run(&[CREATE, BEGIN, ADD]);
+    let mut forgotten = stream.clone();
+    stream.run(&["COMMIT"]);
+    for _ in 0..WRITES {
+        stream.run(&[&long]);
+    }
+    for number in 0..WRITES {
+        stream.switch_to(&cluster, number % 2).run(&[BEGIN, ADD]);
+        assert!(listed(&cluster, 0, &[]).is_empty(), "{number}");
+        let mut resending = stream.clone();
+        let results = stream.run_together(&[&long, "COMMIT"]);
+        assert_eq!(resending.run_together(&[&long, "COMMIT"]), results);
+    }
+    forgotten.fails("COMMIT", "OUTCOME_UNKNOWN");
+    assert_eq!(stream.rows(COUNT), json!([[1 + 3 * WRITES]]));
+}
+
 #[test]
 fn load_ends_a_concurrent_transaction() {
     let cluster = start(1, &[]);
