@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use meter::Sample;
+use meter::{Sample, Shape};
 
 /// The totals of one normalized statement. This is a wire format.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -91,7 +91,7 @@ impl StatementTotals {
             *self.conflicts.get_or_insert(0) += 1;
         }
         if let Some(reason) = sample.fallback {
-            *self.fallbacks.entry(reason.name().to_owned()).or_default() += 1;
+            *self.fallbacks.entry(reason.to_owned()).or_default() += 1;
         }
         if sample.is_call {
             self.calls += 1;
@@ -202,6 +202,14 @@ impl Statistics {
     /// Discards all statements.
     pub fn reset(&self) {
         self.change(|table| *table = Table::default());
+    }
+
+    /// Notes that `sql`, which begins a concurrent transaction, takes the write lock instead.
+    pub fn record_fallback(&self, sql: &str, reason: &'static str) {
+        self.record(&[Sample {
+            fallback: Some(reason),
+            ..Sample::empty(Shape::new(crate::normalize(sql)))
+        }]);
     }
 
     fn record(&self, samples: &[Sample]) {

@@ -20,7 +20,7 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    fn new(mut sql: String) -> Self {
+    pub(super) fn new(mut sql: String) -> Self {
         let id = xxhash_rust::xxh3::xxh3_64(sql.as_bytes());
         // The queries of an ORM differ at their end, after a long list of columns.
         if sql.len() > SHOWN_BYTES_MAX {
@@ -68,7 +68,24 @@ pub(super) struct Sample {
     pub(super) elapsed_ns: u64,
     pub(super) lock_ns: u64,
     pub(super) is_conflict: bool,
-    pub(super) fallback: Option<Fallback>,
+    pub(super) fallback: Option<&'static str>,
+}
+
+impl Sample {
+    /// A sample that adds nothing to its statement.
+    pub(super) const fn empty(shape: Shape) -> Self {
+        Self {
+            shape,
+            is_call: false,
+            has_failed: false,
+            rows: 0,
+            scan_steps: 0,
+            elapsed_ns: 0,
+            lock_ns: 0,
+            is_conflict: false,
+            fallback: None,
+        }
+    }
 }
 
 /// What is known about the text that is running.
@@ -184,7 +201,7 @@ impl Meter {
     /// Notes that the statement at `mark` has made its transaction take the write lock.
     pub(crate) fn record_fallback(&mut self, mark: usize, reason: Fallback) {
         if let Some(sample) = self.pending.get_mut(mark) {
-            sample.fallback = Some(reason);
+            sample.fallback = Some(reason.name());
         }
     }
 
@@ -245,15 +262,9 @@ impl Meter {
     pub(crate) fn end_idle(&mut self, has_failed: bool) {
         if let (Some(since), Some(shape)) = (self.idle_since.take(), self.last.clone()) {
             self.statistics.record(&[Sample {
-                shape,
-                is_call: false,
                 has_failed,
-                rows: 0,
-                scan_steps: 0,
-                elapsed_ns: 0,
                 lock_ns: nanoseconds(since.elapsed()),
-                is_conflict: false,
-                fallback: None,
+                ..Sample::empty(shape)
             }]);
         }
     }

@@ -39,24 +39,36 @@ use store::transaction::{ended_earlier, expired};
 use wal::ClusterVersion;
 
 impl Runner {
-    /// When the transaction that the first step begins is to take the write lock.
+    /// When the transaction that the first step begins is to take the write lock. Records the
+    /// reason if it asks to be concurrent and cannot be.
     pub(super) fn locking(&self) -> Locking {
         let slot = &self.database.slot;
-        let is_possible = slot.endpoint.cluster_version() >= ClusterVersion::V0_5
-            && self.stop != Stop::NeedsTransaction;
-        let requested = self.segment.steps.first().and_then(Step::locking);
-        let Some(requested) = requested.filter(|_| is_possible) else {
+        let first = self.segment.steps.first();
+        let Some((begin, requested)) = first.zip(first.and_then(Step::locking)) else {
             return Locking::Immediate;
         };
-        let is_concurrent =
-            requested == Locking::Concurrent || self.client.session_options().is_concurrent;
-        // A full cache would reject the commit key.
-        let has_space = || {
-            slot.replica()
-                .is_ok_and(|replica| !replica.store.reply_cache.may_reject_decisions())
-        };
-        if is_concurrent && has_space() {
-            Locking::Concurrent
+        let is_outdated = slot.endpoint.cluster_version() < ClusterVersion::V0_5;
+        let is_left_open = self.stop == Stop::NeedsTransaction;
+        if requested == Locking::Concurrent || self.client.session_options().is_concurrent {
+            let replica = slot.replica().ok();
+            let cache = replica.as_ref().map(|replica| &replica.store.reply_cache);
+            let reason = if is_left_open {
+                "left_open"
+            } else if is_outdated || cache.is_some_and(|cache| cache.may_reject_decisions()) {
+                "upgrade"
+            } else {
+                return Locking::Concurrent;
+            };
+            let statistics = &slot.resources.statistics;
+            statistics.record_fallback(&begin.statement.sql, reason);
+            if let Some(replica) = replica {
+                let counters = &replica.env.counters;
+                counters.count(NodeCounter::TransactionsConcurrent);
+                counters.count(NodeCounter::TransactionFallbacks);
+            }
+        }
+        if is_outdated || is_left_open {
+            Locking::Immediate
         } else if requested != Locking::Immediate && self.segment.steps.len() == 1 {
             Locking::Deferred
         } else {

@@ -66,10 +66,17 @@ fn statistics_explain_fallbacks_and_conflicts() {
     other.run(&[ADD]);
     assert!(stream.fails("COMMIT", "SQLITE_BUSY").contains(COUNT));
 
+    let step = |sql| json!({"stmt": {"sql": sql}});
+    let skipped = json!({"stmt": {"sql": "COMMIT"}, "condition": {"type": "error", "step": 0}});
+    let left_open = [step(BEGIN), step(ADD), skipped];
+    stream.stream.batch(&stream.address, &left_open).unwrap();
+    assert_eq!(listed(&cluster, 0, &[]).len(), 1);
+    stream.run(&["ROLLBACK"]);
+
     let body = send(cluster.address(0), "GET /statistics", &[]).body;
     let body: Value = serde_json::from_slice(&body).unwrap();
     let all = body["statements"].as_array().unwrap();
-    for (_, reason) in cases {
+    for (_, reason) in cases.into_iter().chain([(BEGIN, "left_open")]) {
         assert!(
             all.iter().any(|it| it["fallbacks"][reason] == 1),
             "{reason}: {body}"
