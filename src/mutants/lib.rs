@@ -53,8 +53,8 @@ pub enum Bug {
     PurgedBeforeRecord,
     /// The checkpoint lock is not held, so other processes can run checkpoints.
     CheckpointerNotExcluded,
-    /// Frames are written to the WAL file as SQLite produces them, before the commit decision.
-    CaptureAtWrite,
+    /// A transaction is written to the WAL file before the commit decision.
+    PublishedUndecided,
     /// Frames from an earlier WAL generation are accepted as valid.
     SaltIgnored,
     /// The decoder accepts a delta that contains the lock-byte page.
@@ -63,10 +63,34 @@ pub enum Bug {
     NotShrunk,
     /// Capture includes stale frames after the commit frame, left by a rolled-back savepoint.
     RolledBackCaptured,
-    /// SQLite publishes a transaction that the cluster has rejected.
+    /// The leader publishes a transaction that the cluster has rejected.
     RejectedPublished,
     /// The page hashes of a discarded transaction are kept.
     DiscardedHashesLeft,
+    /// A result does not wait for the pending commit whose page it has read.
+    PendingReadUnmarked,
+    /// SQLite's cache hides that a transaction reads a page of a pending commit.
+    PendingPageCached,
+    /// SQLite's cache keeps the pages of a dropped commit.
+    DroppedPageCached,
+    /// A commit that changes the schema or `user_version` is not exclusive.
+    HeaderChangePends,
+    /// A commit that shrinks the database is not exclusive.
+    ShrinkingCommitPends,
+    /// A commit of several chunks is not exclusive.
+    LargeCommitPends,
+    /// A commit that changes the settings is not exclusive.
+    SettingsChangePends,
+    /// A mount or a load gets the write lock while commits are pending.
+    LockGrantedEarly,
+    /// The retry of a pending write runs again.
+    PendingKeyIgnored,
+    /// The commits after a discarded one stay pending.
+    SuccessorsKept,
+    /// A batch that writes nothing replies before the commits that it has seen are decided.
+    UnwrittenBatchNotHeld,
+    /// A decided commit is not published while a later statement runs.
+    DecidedCommitWaits,
     /// A delta that was executed on a different database state is applied.
     FenceIgnored,
     /// A follower uses its own progress instead of the leader's read index.
@@ -155,7 +179,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 63] = [
+    pub const ALL: [Self; 75] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -170,13 +194,25 @@ impl Bug {
         Self::TrailingPagesBackedUp,
         Self::PurgedBeforeRecord,
         Self::CheckpointerNotExcluded,
-        Self::CaptureAtWrite,
+        Self::PublishedUndecided,
         Self::SaltIgnored,
         Self::LockBytePageAccepted,
         Self::NotShrunk,
         Self::RolledBackCaptured,
         Self::RejectedPublished,
         Self::DiscardedHashesLeft,
+        Self::PendingReadUnmarked,
+        Self::PendingPageCached,
+        Self::DroppedPageCached,
+        Self::HeaderChangePends,
+        Self::ShrinkingCommitPends,
+        Self::LargeCommitPends,
+        Self::SettingsChangePends,
+        Self::LockGrantedEarly,
+        Self::PendingKeyIgnored,
+        Self::SuccessorsKept,
+        Self::UnwrittenBatchNotHeld,
+        Self::DecidedCommitWaits,
         Self::FenceIgnored,
         Self::LocalReadIndex,
         Self::ReadIndexUnconfirmed,
@@ -223,6 +259,7 @@ impl Bug {
 
     /// Returns the test that detects this bug: the test binary and a substring of the test name.
     #[must_use]
+    #[expect(clippy::too_many_lines, reason = "a table with a row for each bug")]
     pub const fn detected_by(self) -> (&'static str, &'static str) {
         match self {
             Self::AckBeforeSync
@@ -239,13 +276,27 @@ impl Bug {
             Self::TrailingPagesBackedUp => ("process", "unfinished_load_is_invisible"),
             Self::PurgedBeforeRecord => ("process", "kill::log_retains_entries_after"),
             Self::CheckpointerNotExcluded => ("layers", "not_write_or_checkpoint"),
-            Self::CaptureAtWrite => ("layers", "invisible_until_gate_releases_it"),
+            Self::PublishedUndecided => ("layers", "invisible_until_gate_releases_it"),
             Self::SaltIgnored => ("layers", "stale_salt_ends_restarted_wal"),
             Self::LockBytePageAccepted => ("layers", "lock_byte_page_are_rejected"),
             Self::NotShrunk => ("layers", "shrinks_with_its_leader"),
             Self::RolledBackCaptured => ("layers", "frames_of_a_rolled_back_savepoint"),
             Self::RejectedPublished => ("cluster", "discarded_by_new_leader_data"),
             Self::DiscardedHashesLeft => ("layers", "connection_is_usable_after_discard"),
+            Self::PendingReadUnmarked | Self::PendingPageCached => {
+                ("cluster", "pipeline::read_waits_for_its_pages")
+            }
+            Self::DroppedPageCached => ("layers", "workspace::random_decisions"),
+            Self::HeaderChangePends | Self::ShrinkingCommitPends => {
+                ("layers", "workspace::exclusive_commits")
+            }
+            Self::LargeCommitPends => ("cluster", "pipeline::large_commit_is_exclusive"),
+            Self::SettingsChangePends => ("cluster", "pipeline::setting_is_exclusive"),
+            Self::LockGrantedEarly => ("cluster", "pipeline::load_waits"),
+            Self::PendingKeyIgnored => ("cluster", "pipeline::retry_of_a_pending_write"),
+            Self::SuccessorsKept => ("wallaby_store", "discard_drops_all_later"),
+            Self::UnwrittenBatchNotHeld => ("cluster", "pipeline::unwritten_batch_waits"),
+            Self::DecidedCommitWaits => ("cluster", "pipeline::slow_statement_delays_no"),
             Self::FenceIgnored => ("cluster", "fence::"),
             Self::LocalReadIndex | Self::ReadIndexNotAwaited => {
                 ("cluster", "read_waits_for_slow_apply")

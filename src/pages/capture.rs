@@ -1,12 +1,12 @@
-//! Capture: buffers a transaction's WAL frames outside the WAL file until the transaction may
-//! commit.
+//! Capture: buffers a transaction's WAL frames until it commits.
 //!
-//! SQLite's WAL writes are redirected to this buffer, which spills to a temporary file when it
+//! This buffer is the WAL of the write connection, and spills to a temporary file when it
 //! grows large. SQLite reads frames back after a cache spill, and overwrites them to store a newer
 //! page image, to recompute checksums, or after rolling back a savepoint. The changes are therefore
 //! known only when SQLite syncs at commit: they are the last frame of each page, up to the first
 //! commit frame.
 
+use std::borrow::Cow;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -16,19 +16,22 @@ use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offse
 use wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
 use super::error::Error;
-use super::ffi::{self, ResultCode};
+use super::ffi::ResultCode;
+use super::gate::SpaceError;
 use super::page_hashes::PageHashes;
+use super::pending::PendingCommits;
 use super::published::Published;
-use super::shim::{Shim, SpaceError};
+use super::shim::Shim;
 use super::snapshot::{DatabaseSnapshot, Source};
 use super::spooled_bytes::SpooledBytes;
+use super::wal_index::failed;
 
 /// The frame headers for which capacity is kept between transactions.
 const KEPT_HEADERS_MAX: usize = 64 * 1024;
-/// The size of one read from the spool file.
 /// The buffer is kept between transactions, so it must be small. This size still makes each write
 /// to the file large.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
+/// The size of one read from the spool file.
 const READ_BYTES: usize = 64 * 1024;
 
 /// The pages changed by a transaction that is waiting for its commit decision.
@@ -39,15 +42,18 @@ pub struct Captured<'a> {
     pub(super) frames: &'a Frames,
     pub(super) last: &'a LastImages,
     pub(super) page_count: PageCount,
+    pub(super) pending: &'a PendingCommits,
+    pub(super) may_pend: bool,
+    pub(super) is_load: bool,
+    /// The hashes of the published database.
     pub(super) hashes_before: &'a PageHashes,
     pub(super) hash_after: DatabaseHash,
-    pub(super) is_load: bool,
     pub(super) shim: &'a Shim,
     pub(super) source: &'a Source,
 }
 
 impl Captured<'_> {
-    /// Takes a snapshot of the database that excludes this pending transaction.
+    /// Takes a snapshot of the published database.
     ///
     /// # Errors
     ///
@@ -60,6 +66,12 @@ impl Captured<'_> {
     #[must_use]
     pub const fn is_load(&self) -> bool {
         self.is_load
+    }
+
+    /// Returns whether the gate may leave the commit pending. Otherwise no commit is pending.
+    #[must_use]
+    pub const fn may_pend(&self) -> bool {
+        self.may_pend
     }
 
     /// Returns the page size.
@@ -75,18 +87,25 @@ impl Captured<'_> {
     }
 
     /// Returns a reader for the pages as they were before the transaction.
-    ///
-    /// # Errors
-    ///
-    /// Returns `Vfs` if the WAL-index cannot be read.
-    pub fn before(&self) -> Result<Published<'_>, Error> {
-        Published::now(self.shim, self.page_size(), self.hashes_before.page_count())
+    pub(super) fn before(
+        &self,
+    ) -> Result<impl Fn(PageNumber, &mut [u8]) -> Result<(), Error>, Error> {
+        let page_count = self.hashes_before.page_count();
+        let published = Published::now(self.shim, self.page_size(), page_count)?;
+        Ok(move |page, image: &mut [u8]| {
+            let Some((pending, _)) = self.pending.get(page) else {
+                return published.read(page, image);
+            };
+            image.copy_from_slice(pending);
+            Ok(())
+        })
     }
 
     /// Returns the database hash before the transaction.
     #[must_use]
-    pub const fn hash_before(&self) -> DatabaseHash {
-        self.hashes_before.sum()
+    pub fn hash_before(&self) -> DatabaseHash {
+        let newest = self.pending.newest();
+        newest.map_or_else(|| self.hashes_before.sum(), |newest| newest.hash_after)
     }
 
     /// Returns the database hash after the transaction.
@@ -172,7 +191,7 @@ pub(super) struct Limits {
     pub(super) transaction_bytes_max: u64,
 }
 
-/// The bytes that SQLite has appended to the WAL but that are not in the WAL file yet.
+/// The bytes that the open transaction has appended to the WAL.
 pub(super) struct Frames {
     pub(super) page_size: PageSize,
     pub(super) transaction_bytes_max: u64,
@@ -182,7 +201,7 @@ pub(super) struct Frames {
     begin: u64,
     end: u64,
     /// The number of the first frame in the buffer.
-    pub(super) frame_first: u32,
+    frame_first: u32,
     headers: Vec<Header>,
     bytes: SpooledBytes,
     /// The cause of the last `SQLITE_FULL`, which SQLite's own message omits. Kept after the
@@ -265,6 +284,15 @@ impl Frames {
         }
     }
 
+    /// An empty buffer like this one.
+    pub(super) fn with_same_limits(&self) -> Self {
+        let spool = self.bytes.with_same_limits();
+        Self {
+            deferral_bytes: self.deferral_bytes,
+            ..Self::with_spool(self.page_size, spool, self.transaction_bytes_max)
+        }
+    }
+
     /// Empties the buffer at the start or end of a transaction.
     pub(super) fn clear(&mut self) {
         self.begin = 0;
@@ -274,7 +302,7 @@ impl Frames {
         self.bytes.clear();
     }
 
-    /// Returns whether this WAL offset is in the buffer rather than in the file.
+    /// Returns whether this WAL offset is in the buffer.
     pub(super) const fn covers(&self, offset: u64) -> bool {
         self.begin <= offset && offset < self.end
     }
@@ -363,7 +391,7 @@ impl Frames {
     }
 
     /// Returns the number of the frame that contains a WAL offset, counted from 1.
-    fn frame_at(&self, offset: u64) -> u32 {
+    pub(super) fn frame_at(&self, offset: u64) -> u32 {
         let frame = offset.saturating_sub(WAL_HEADER_BYTES as u64) / frame_bytes(self.page_size);
         u32::try_from(frame + 1).unwrap_or(u32::MAX)
     }
@@ -443,23 +471,25 @@ impl Frames {
         last
     }
 
-    /// Writes the buffer to the WAL file, up to and including `frame`.
-    pub(super) fn write_to(&self, wal: ffi::File, frame: u32) -> Result<(), ResultCode> {
-        let end = frame_offset(frame, self.page_size) + frame_bytes(self.page_size);
-        if let Some(bytes) = self.bytes.in_memory() {
-            let count = usize::try_from(end - self.begin).expect("the buffer is in memory");
-            return wal.write(&bytes[..count], self.begin);
-        }
-        let mut chunk = vec![0; READ_BYTES];
-        let mut offset = self.begin;
-        while offset < end {
-            let count = usize::try_from(end - offset).map_or(READ_BYTES, |n| n.min(READ_BYTES));
-            self.read(&mut chunk[..count], offset)
-                .map_err(|_| ResultCode::IOERR_READ)?;
-            wal.write(&chunk[..count], offset)?;
-            offset += count as u64;
-        }
-        Ok(())
+    /// Returns the pages in `last`, for injection. They are read a few at a time.
+    pub(super) fn images<'a>(
+        &'a self,
+        last: &'a LastImages,
+    ) -> impl Iterator<Item = Result<(PageNumber, Cow<'static, [u8]>), Error>> + 'a {
+        let count = last.pages.len();
+        let step = READ_BYTES / self.page_size.len();
+        (0..count).step_by(step).flat_map(move |first| {
+            let mut images = Vec::with_capacity(step);
+            let keep = |page, image: &[u8]| images.push(Ok((page, image.to_vec().into())));
+            let read = self.for_each_image(last, first..count.min(first + step), keep);
+            images.extend(read.err().map(|_| Err(Self::unreadable())));
+            images
+        })
+    }
+
+    /// The error if the buffer cannot be read.
+    pub(super) fn unreadable() -> Error {
+        failed("read the spool file")(ResultCode::IOERR_READ)
     }
 }
 

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use super::checkpoint_record::CheckpointRecord;
 use super::corruption::CorruptPage;
 use super::draft::{Flusher, RecordDraft};
 use super::error::Error;
+use super::ffi;
+use super::gate::{CommitDecision, Gate, Wait};
 use super::heap::HeapLimitExemption;
 use super::inject::{self, Change};
 use super::load_file::header_page_count;
@@ -26,14 +29,16 @@ use super::overlay::Overlay;
 use super::page_check::{Attached, PageCheck};
 use super::page_hashes::PageHashes;
 use super::published::Published;
-use super::shim::{CommitDecision, Gate, WriterState};
+use super::shim::WriterState;
 use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
 use super::spooled_bytes::SpooledBytes;
 use super::start_lock::StartLock;
 use super::submitted::{SubmitError, SubmittedPages};
-use super::unreadable_schema::with_any_schema;
+use super::unreadable_schema::{with_any_schema, with_empty_schema};
 use super::vfs;
 use super::wal_index::{failed, read_header};
+use super::workspace::Workspace;
+use super::workspace_file::{Publisher, WriteConnection};
 
 /// The minimum SQLite version. The order of VFS calls that the shim relies on was verified in this
 /// version's source, and versions before 3.51.3 also have the WAL-reset bug.
@@ -41,6 +46,9 @@ const VERSION_MIN: i32 = 3_054_000;
 
 /// The busy timeout while opening, in case another process accesses the file at the same moment.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The private WAL-index of a transaction of 128 MiB, with pages of 4 KiB.
+const PRIVATE_INDEX_BYTES_MAX: usize = 256 << 10;
 
 /// Checks the version of the linked SQLite library.
 ///
@@ -80,12 +88,12 @@ impl Default for DatabaseOptions {
 /// A failure to write a committed transaction *latches* it; see [`Gate::fail`]. Commits then fail,
 /// and injections, checkpoints, records, snapshots and [`close`](Self::close) return `Latched`.
 pub struct Database {
-    // Field order is drop order. The shim's files are not used after the connection closes them,
-    // and the descriptor in `lock` must outlive the connection's file locks.
-    connection: Connection,
+    // Field order is drop order. The shim's files are not used after the owner closes them, and
+    // the descriptor in `lock` must outlive the owner's file locks.
+    sql: WriteConnection,
+    /// The connection that has the files open. It holds their locks and runs checkpoints.
+    owner: Connection,
     shim: vfs::Handle,
-    /// The first write connection, once it has been replaced. It only holds the WAL's locks.
-    lock_holder: Option<Connection>,
     attached: Attached,
     lock: StartLock,
     page_size: PageSize,
@@ -130,7 +138,7 @@ impl Database {
         let page_size = hashes.page_size();
         let page_count = hashes.page_count();
         let first_hash = hashes.get(PageNumber::FIRST);
-        let (connection, shim) = connect(lock.path(), page_check)?;
+        let (owner, shim) = connect(lock.path(), page_check)?;
         let limits = Limits {
             dir: lock.dir().to_owned(),
             spool_bytes_max: options.spool_bytes_max,
@@ -139,16 +147,17 @@ impl Database {
         let frames = Frames::new(page_size, limits);
         // SQLite opens the WAL on its first read. Taking the WAL locks before releasing the start
         // lock leaves no window in which another process could write.
-        shim.become_writer(WriterState::new(frames, hashes, gate))
+        shim.become_writer(WriterState::new(hashes, gate))
             .map_err(failed("lock the WAL-index"))?;
         lock.release()?;
-        connection.busy_timeout(OPEN_TIMEOUT)?;
-        let header_page_count = with_any_schema(&connection, || {
-            configure(&connection, &lock)?;
-            check_pages(&connection, &lock, page_size, page_count)
+        owner.busy_timeout(OPEN_TIMEOUT)?;
+        let header_page_count = with_empty_schema(&owner, || {
+            configure(&owner, &lock)?;
+            check_pages(&owner, &lock, page_size, page_count)
         })?;
-        // This connection keeps its locks from here on, so no other process can block it.
-        connection.busy_timeout(Duration::ZERO)?;
+        owner.release_memory()?;
+        // The owner keeps its locks from here on, so no other process can block it.
+        owner.busy_timeout(Duration::ZERO)?;
         let wal = Arc::new(open_wal(&lock.wal_path())?);
         lock.sync_names()?;
         let attached = page_check.attach(Arc::clone(lock.file()), Arc::clone(&wal));
@@ -161,9 +170,13 @@ impl Database {
         };
         shim.with_writer(|writer| writer.source = Some(source));
         Ok(Self {
-            connection,
+            sql: connect_to(
+                Workspace::new(Rc::clone(&shim.0), frames),
+                Publisher::default(),
+                &lock,
+            )?,
+            owner,
             shim,
-            lock_holder: None,
             attached,
             lock,
             page_size,
@@ -174,11 +187,45 @@ impl Database {
     /// Returns the write connection. Each of its commits goes through the [`Gate`].
     #[must_use]
     pub const fn connection(&self) -> &Connection {
-        &self.connection
+        &self.sql.connection
     }
 
-    /// Replaces the write connection with a new one. `move_to` gets the old and the new connection,
-    /// and must drop all statements of the old one if it succeeds.
+    /// Runs SQL on the write connection. The [`Publisher`] works meanwhile.
+    pub fn execute<T>(&mut self, sql: impl FnOnce(&Connection) -> T) -> T {
+        self.sql.execute(sql)
+    }
+
+    /// Returns the publisher, which stays the same if the write connection is replaced.
+    #[must_use]
+    pub fn publisher(&self) -> Publisher {
+        self.sql.publisher.clone()
+    }
+
+    /// Publishes and drops pending commits as the gate decides, until `wait` is over. This is safe
+    /// while a transaction is open.
+    pub fn settle(&self, wait: Wait) {
+        self.sql.workspace.settle(wait);
+    }
+
+    /// Records which pending commits the next transaction reads, for [`Self::wait_for_reads`].
+    pub fn track_reads(&self) {
+        self.sql.workspace.track_reads();
+    }
+
+    /// Waits until the open transaction has read only published pages, or until a commit is
+    /// dropped. The transaction then cannot commit, and its results must not be used.
+    pub fn wait_for_reads(&self) {
+        self.sql.workspace.wait_for_reads();
+    }
+
+    /// Returns whether a large transaction has left memory that only a new write connection frees.
+    #[must_use]
+    pub fn is_connection_bloated(&self) -> bool {
+        self.sql.workspace.index().bytes() > PRIVATE_INDEX_BYTES_MAX
+    }
+
+    /// Waits for the pending commits, and replaces the write connection. `move_to` gets the old and
+    /// the new connection, and must drop all statements of the old one if it succeeds.
     ///
     /// # Errors
     ///
@@ -188,17 +235,11 @@ impl Database {
         &mut self,
         move_to: impl FnOnce(&Connection, &Connection) -> Result<(), E>,
     ) -> Result<(), E> {
+        self.settle(Wait::FOR_ALL);
         self.ensure_no_transaction()?;
-        let (connection, shim) = connect(self.lock.path(), self.page_check())?;
-        with_any_schema(&connection, || configure(&connection, &self.lock))?;
-        let timeout = connection.busy_timeout(Duration::ZERO);
-        timeout.map_err(Error::from)?;
-        move_to(&self.connection, &connection)?;
-        shim.succeed(&self.shim);
-        self.shim = shim;
-        // Locks cannot move to another connection without a gap in which any process could write.
-        let old = std::mem::replace(&mut self.connection, connection);
-        self.lock_holder.get_or_insert(old);
+        let new = connect_to(self.sql.workspace.successor(), self.publisher(), &self.lock)?;
+        move_to(self.connection(), &new.connection)?;
+        self.sql = new;
         Ok(())
     }
 
@@ -209,11 +250,11 @@ impl Database {
     /// # Errors
     ///
     /// Returns `HashMismatch`, `InvalidChange` or `Delta` for a bad change, and `InTransaction` if
-    /// the write connection is busy. These leave the database unchanged and usable. After `Io` or
-    /// `Vfs`, the database is latched, and must be recovered with [`Redo`](super::Redo).
+    /// the write connection is busy or a commit is pending. These leave the database unchanged and
+    /// usable. After `Io` or `Vfs`, it is latched, and needs a [`Redo`](super::Redo).
     pub fn inject(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
         let _exempt = HeapLimitExemption::new();
-        self.ensure_no_transaction()?;
+        self.bypass_connection()?;
         inject::inject(&self.shim, change).inspect_err(|error| {
             if matches!(error, Error::Io { .. } | Error::Vfs { .. }) {
                 let cause = format!("failed to write a committed transaction: {error}");
@@ -238,7 +279,7 @@ impl Database {
         hash_after: Option<DatabaseHash>,
     ) -> Result<CommitDecision, SubmitError> {
         let _exempt = HeapLimitExemption::new();
-        self.ensure_no_transaction().map_err(SubmitError::Local)?;
+        self.bypass_connection().map_err(SubmitError::Local)?;
         pages.commit(&self.shim, page_count, hash_after)
     }
 
@@ -372,8 +413,7 @@ impl Database {
     /// Makes a transaction fail as on a full disk once its frames exceed `bytes`, so that the
     /// caller can run it again after a checkpoint. `None` lifts the limit.
     pub fn defer_above(&self, bytes: Option<u64>) {
-        self.shim
-            .with_writer(|writer| writer.frames.deferral_bytes = bytes);
+        self.sql.workspace.defer_above(bytes);
     }
 
     /// Copies the WAL to the main file. The durable checkpoint record must cover every frame, and
@@ -394,12 +434,13 @@ impl Database {
         if !now.complete && self.recorded_frames()? < now.wal_frames {
             return Err(Error::NotRecorded);
         }
-        let kind = if self.shim.needs_wal() {
+        // Truncating the WAL would free the space that is reserved for the pending commits.
+        let kind = if self.shim.needs_wal() || self.sql.workspace.has_pending() {
             kind.without_restart()
         } else {
             kind
         };
-        let backfill = checkpoint::run(&self.connection, self.shim.main, kind);
+        let backfill = checkpoint::run(&self.owner, self.shim.main, kind);
         resume_callback_panic();
         backfill
     }
@@ -621,14 +662,14 @@ impl Database {
     fn close_files(self) -> Result<StartLock, Error> {
         self.ensure_not_latched()?;
         let Self {
-            connection,
-            lock_holder,
+            sql,
+            owner,
             lock,
             attached,
             ..
         } = self;
         drop(attached);
-        for connection in std::iter::once(connection).chain(lock_holder) {
+        for connection in [sql.connection, owner] {
             connection.close().map_err(|(_, error)| error)?;
         }
         CheckpointRecord::close(&lock).map(|()| lock)
@@ -642,21 +683,44 @@ impl Database {
         }
     }
 
+    /// Prepares a change of the published pages that does not come from the write connection.
+    fn bypass_connection(&self) -> Result<(), Error> {
+        self.ensure_no_transaction()?;
+        if self.sql.workspace.has_pending() {
+            return Err(Error::InTransaction);
+        }
+        self.sql.workspace.invalidate();
+        Ok(())
+    }
+
     /// Injection and checkpoints bypass SQLite, so they must not change the WAL while a statement
     /// or transaction is using it.
     fn ensure_no_transaction(&self) -> Result<(), Error> {
         self.ensure_not_latched()?;
-        match self.connection.transaction_state(Some(c"main"))? {
+        match self.connection().transaction_state(Some(c"main"))? {
             TransactionState::None => Ok(()),
             _ => Err(Error::InTransaction),
         }
     }
 }
 
-/// Opens a connection that verifies its pages, and that can become the writer.
+/// Opens a write connection.
+fn connect_to(
+    workspace: Rc<Workspace>,
+    publisher: Publisher,
+    lock: &StartLock,
+) -> Result<WriteConnection, Error> {
+    let sql = WriteConnection::open(lock.path(), workspace, publisher)?;
+    with_any_schema(&sql.connection, || configure(&sql.connection, lock))?;
+    sql.connection.busy_timeout(Duration::ZERO)?;
+    Ok(sql)
+}
+
+/// Opens the connection that becomes the owner.
 fn connect(path: &Path, page_check: &Arc<PageCheck>) -> Result<(Connection, vfs::Handle), Error> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags_and_vfs(path, flags, vfs::NAME)?;
+    ffi::disable_lookaside(&connection).map_err(failed("configure the connection"))?;
     let shim = vfs::shim_of(&connection)?;
     shim.enable_verification(page_check);
     Ok((connection, shim))
@@ -677,7 +741,7 @@ fn configure(connection: &Connection, lock: &StartLock) -> Result<(), Error> {
             18,
         ));
     }
-    // Below FULL, SQLite would publish a commit without calling xSync, bypassing the gate.
+    // Below FULL, SQLite would commit without calling xSync, bypassing the gate.
     connection.execute_batch("PRAGMA synchronous = FULL")?;
     connection.query_row("PRAGMA wal_autocheckpoint = 0", (), |_| Ok(()))?;
     Ok(())

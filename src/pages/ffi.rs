@@ -234,6 +234,16 @@ pub(super) fn main_file(
     NonNull::new(file).ok_or(ResultCode(sqlite::SQLITE_CANTOPEN))
 }
 
+/// Frees the lookaside memory of a connection that has not been used yet.
+pub(super) fn disable_lookaside(connection: &Connection) -> Result<(), ResultCode> {
+    let option = sqlite::SQLITE_DBCONFIG_LOOKASIDE;
+    let (buffer, none) = (ptr::null_mut::<c_void>(), 0 as c_int);
+    // SAFETY: the connection is open. The option takes a buffer, a slot size and a slot count.
+    ResultCode::check(unsafe {
+        sqlite::sqlite3_db_config(connection.handle(), option, buffer, none, none)
+    })
+}
+
 /// Runs a checkpoint (`sqlite3_wal_checkpoint_v2`).
 pub(super) fn checkpoint(connection: &Connection, mode: c_int) -> Result<(), ResultCode> {
     // SAFETY: the connection is open and used on its own thread. SQLite accepts null for the frame

@@ -352,6 +352,17 @@ impl HeapCharge {
         let id = AccountId::current();
         id.charge(bytes).then(|| Self(id, bytes))
     }
+
+    /// Takes memory for the server that it can do without. Returns `None` if the heap is scarce.
+    pub(super) fn if_plentiful(bytes: u64) -> Option<Self> {
+        (!is_scarce(heap_bytes() + bytes)).then(|| Self::of_server(bytes))
+    }
+
+    fn of_server(bytes: u64) -> Self {
+        BYTES.fetch_add(bytes, Relaxed);
+        AccountId::SERVER.account().bytes.fetch_add(bytes, Relaxed);
+        Self(AccountId::SERVER, bytes)
+    }
 }
 
 impl Drop for HeapCharge {
@@ -378,11 +389,7 @@ pub(super) struct PageHashCharge {
 impl PageHashCharge {
     pub(super) fn new(bytes: u64) -> Self {
         let total = PAGE_HASH_BYTES.fetch_add(bytes, Relaxed) + bytes;
-        let heap = (Some(total) <= page_hash_bytes().1).then(|| {
-            BYTES.fetch_add(bytes, Relaxed);
-            AccountId::SERVER.account().bytes.fetch_add(bytes, Relaxed);
-            HeapCharge(AccountId::SERVER, bytes)
-        });
+        let heap = (Some(total) <= page_hash_bytes().1).then(|| HeapCharge::of_server(bytes));
         Self { bytes, _heap: heap }
     }
 }

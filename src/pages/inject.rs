@@ -1,8 +1,7 @@
-//! Injection: appends the pages of a transaction executed elsewhere to the local WAL.
+//! Injection: appends the pages of a committed transaction to the local WAL.
 //!
 //! The injector does what SQLite does in `walFrames`, `walIndexAppend` and `walIndexWriteHdr`, with
-//! the same files and locks. The change becomes visible atomically to readers in all processes, and
-//! the write connection detects it from the WAL-index header.
+//! the same files and locks. The change becomes visible atomically to readers in all processes.
 //!
 //! Safety depends on the write order: frames, hash table entries, the second header copy, a memory
 //! barrier, the first header copy. The commit frame is written last, after the whole change is
@@ -32,7 +31,7 @@ const WAL_HEADER_BYTES: usize = wal::format::WAL_HEADER_BYTES;
 /// A fallible iterator over page numbers and images.
 pub type Pages<'a, 'p> = dyn Iterator<Item = Result<(PageNumber, Cow<'p, [u8]>), Error>> + 'a;
 
-/// The effect on the database of a transaction that was executed elsewhere.
+/// The effect on the database of a committed transaction.
 pub struct Change<'a, 'p> {
     /// The database size after the change.
     pub page_count: PageCount,

@@ -1,14 +1,14 @@
 //! Page-level storage: the SQLite database file, its WAL and WAL-index, the checkpoint record and
 //! the page hashes.
 //!
-//! The leader *captures* the pages that a transaction writes before SQLite publishes them, and
-//! followers *inject* those pages into their own WAL. "Main file" means the database file, as
+//! The leader *captures* the pages that a transaction writes. Once the quorum has committed them,
+//! every node *injects* those pages into its WAL. "Main file" means the database file, as
 //! opposed to the WAL.
 //!
 //! * A [`Database`] is written by SQL and by injected changes, and is used by a single writer
 //!   thread.
 //! * A transaction's frames reach the WAL only after its [`Gate`] releases it. Any failure after
-//!   that point latches the database.
+//!   that point latches the database. Until then, only the write connection can see its pages.
 //! * The hashes of an injected [`Change`] are verified before the change is visible to readers.
 //! * Only frames covered by the durable [`CheckpointRecord`] are copied to the main file, so
 //!   startup always finds exactly the recorded state.
@@ -25,6 +25,7 @@ mod callback_panic;
 mod capture;
 mod checkpoint;
 mod checkpoint_record;
+mod commit;
 mod corruption;
 mod database;
 mod directory;
@@ -32,6 +33,7 @@ mod disk_calls;
 mod draft;
 mod error;
 mod ffi;
+mod gate;
 mod genesis;
 mod hash_table;
 mod heap;
@@ -46,6 +48,8 @@ mod page_check;
 mod page_hashes;
 mod page_order;
 mod patched;
+mod pending;
+mod private_index;
 mod published;
 mod reading_processes;
 mod redo;
@@ -63,6 +67,8 @@ mod tenant;
 mod unreadable_schema;
 mod vfs;
 mod wal_index;
+mod workspace;
+mod workspace_file;
 
 pub use callback_panic::{catch_callback_panic, resume_callback_panic};
 pub use capture::{Captured, CapturedImages, FullReason};
@@ -75,6 +81,7 @@ pub use disk_calls::{DiskCalls, DiskTarget, PendingCall, disk_call, disk_sync};
 pub use draft::{Flusher, RecordDraft};
 pub use error::{Error, OverlayError};
 pub use ffi::use_global_allocator;
+pub use gate::{CommitDecision, Gate, PendingDecision, SpaceError, Wait};
 pub use genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use heap::{
     HeapAccount, HeapCharge, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned,
@@ -92,7 +99,6 @@ pub use published::Published;
 pub use reading_processes::reading_processes;
 pub use redo::Redo;
 pub use salvage::Salvage;
-pub use shim::{CommitDecision, Gate, SpaceError};
 pub use snapshot::DatabaseSnapshot;
 pub use spill::{SpillFile, SpillOptions, SpillUsage};
 pub use spooled_bytes::SpooledBytes;
@@ -105,5 +111,6 @@ pub use tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant
 pub use unreadable_schema::with_any_schema;
 pub use vfs::{
     NAME as VFS, check_transaction, enable_verification, fix_time, take_corruption,
-    take_full_reason,
+    take_full_reason, wait_for_pending_commits,
 };
+pub use workspace_file::Publisher;

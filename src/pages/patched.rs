@@ -43,7 +43,7 @@ impl Captured<'_> {
             let mut old = vec![0; size];
             let mut new = vec![0; size];
             self.read(index, &mut new)?;
-            let block = match before.read(*page, &mut old) {
+            let block = match before(*page, &mut old) {
                 Ok(()) if patch::is_small(&old, &new) => &mut small,
                 Ok(()) => &mut large,
                 Err(error) => {

@@ -1,4 +1,4 @@
-//! Read access to the last published commit, which is the base state of the next transaction.
+//! Read access to the last published commit, which is the state that readers see.
 
 use wal::format::{FRAME_HEADER_BYTES, frame_offset};
 use wal::index::{IndexHeader, region_of_frame};

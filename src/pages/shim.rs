@@ -1,108 +1,28 @@
-//! The VFS shim logic, which captures transactions and verifies page reads.
+//! The VFS shim logic for the real files, which verifies page reads.
 //!
-//! A commit makes these calls, all on the writer thread (`walFrames` in SQLite):
-//!
-//! 1. `xShmLock(WRITE)` empties the capture buffer. The real lock is held for the life of the
-//!    connection.
-//! 2. `xWrite` on the WAL appends to the buffer (see [`Frames`]).
-//! 3. `xSync` on the WAL captures the transaction and waits for the [`Gate`]. On release, the
-//!    buffer is written to the WAL file. On discard, the buffer is dropped and SQLite gets
-//!    `SQLITE_IOERR_FSYNC`, so it rolls back. `SQLITE_BUSY` would be wrong: SQLite would keep the
-//!    transaction open, and the next COMMIT would write frames that recovery cannot read.
-//! 4. SQLite adds the frames to the WAL-index and publishes the header (`xShmBarrier`).
-//! 5. `xShmUnlock(WRITE)` ends the transaction.
-//!
-//! Until the gate releases the transaction, a crash leaves no trace of it in the database files.
-//! After the release, nothing may fail, so fallible work is done before the gate is called. If a
-//! later step fails anyway, SQLite rolls back a transaction that the cluster has committed. The
-//! shim is then *latched*: it tells the gate, and rejects every later write. Only recovery can
-//! complete that transaction.
+//! SQLite writes no transaction to these files. One connection, the *owner*, holds the WAL's locks
+//! and runs checkpoints. Its shim has the [`WriterState`], through which commits are injected.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use mutants::Bug;
-use wal::format::{FRAME_HEADER_BYTES, frame_bytes, frame_offset};
-use wal::{PageCount, PageHash, PageNumber, PageSize, index};
+use wal::format::{frame_bytes, frame_offset};
+use wal::{PageCount, PageHash, PageNumber, index};
 
-use super::callback_panic::is_callback_panic_pending;
-use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages, word};
+use super::capture::FullReason;
 use super::corruption::{CorruptPage, PageLocation};
 use super::disk_calls::{DiskTarget, disk_call};
 use super::ffi::{self, Lock, ResultCode};
-use super::heap::HeapLimitExemption;
+use super::gate::Gate;
 use super::overlay::DurableOverlay;
 use super::page_check::PageCheck;
 use super::page_hashes::PageHashes;
-use super::page_order::pages_added;
 use super::snapshot::Source;
 
 /// The minimum amount of WAL space that is preallocated at once.
 const RESERVE_BYTES: u64 = 1024 * 1024;
-
-pub(super) const PANIC_IN_COMMIT: &str = "the writer thread has panicked during a commit";
-
-/// A [`Gate`]'s reason for rejecting a transaction for lack of disk space. The layer that
-/// implements the gate defines the concrete type, and the client receives its message.
-pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The commit gate: a hook inside xSync that blocks a commit until the quorum has decided on it.
-///
-/// The gate runs on the writer thread in the middle of COMMIT. It must not use the
-/// [`Database`](super::Database) that called it, and a panic in the gate latches the database.
-pub trait Gate: Send {
-    /// Checks that there is disk space for a transaction that changes this many pages, and leaves
-    /// the database with `page_count` pages. Called before [`Self::commit`].
-    ///
-    /// # Errors
-    ///
-    /// Fails if space is insufficient. The transaction then rolls back with `SQLITE_FULL`.
-    fn check_space(
-        &mut self,
-        _pages: usize,
-        _page_count: PageCount,
-        _page_size: PageSize,
-    ) -> Result<(), SpaceError> {
-        Ok(())
-    }
-
-    /// The size in bytes beyond which no transaction may grow the database.
-    fn size_limit(&self) -> u64 {
-        u64::MAX
-    }
-
-    /// Blocks until the transaction can be either published or rolled back.
-    fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision;
-
-    /// Reports that the database is latched, and may lack a committed transaction. Called at most
-    /// once, before the failing call returns.
-    fn fail(&mut self, _cause: &str) {}
-}
-
-/// The gate's decision on a captured transaction.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum CommitDecision {
-    /// The quorum has committed the transaction. Publish it.
-    Release,
-    /// Roll the transaction back. If it does commit later, it is applied by injection.
-    Discard,
-}
-
-/// Why a commit failed.
-enum CommitError {
-    /// The gate has not released the transaction, and the database stays usable.
-    RolledBack(ResultCode),
-    /// The gate has released the transaction, but it could not be written.
-    NotWritten(ResultCode),
-}
-
-impl From<ResultCode> for CommitError {
-    fn from(code: ResultCode) -> Self {
-        Self::RolledBack(code)
-    }
-}
 
 /// The state shared by the main file and the WAL of one connection.
 pub(super) struct Shim {
@@ -110,10 +30,6 @@ pub(super) struct Shim {
     pub(super) main: ffi::File,
     /// The underlying WAL, open from SQLite's first read until the connection closes.
     pub(super) wal: Cell<Option<ffi::File>>,
-    /// Set from the gate's release of a transaction until SQLite publishes it.
-    released: Cell<bool>,
-    /// Held while `released` is set, because SQLite must not run out of memory then.
-    exempt: Cell<Option<HeapLimitExemption>>,
     is_latched: Cell<bool>,
     writer: RefCell<Option<WriterState>>,
     page_check: OnceCell<Arc<PageCheck>>,
@@ -124,9 +40,8 @@ pub(super) struct Shim {
     corruption: Cell<Option<CorruptPage>>,
 }
 
-/// The state that only the write connection has.
+/// The state that only the owner has.
 pub(super) struct WriterState {
-    pub(super) frames: Frames,
     pub(super) hashes: PageHashes,
     pub(super) gate: Box<dyn Gate>,
     /// Separate file handles for preallocating WAL space and taking snapshots.
@@ -136,20 +51,8 @@ pub(super) struct WriterState {
 }
 
 impl WriterState {
-    /// Fails if `page_count` pages would grow the database beyond its size limit.
-    fn check_size(&self, page_count: PageCount) -> Result<(), FullReason> {
-        if page_count <= self.hashes.page_count() {
-            return Ok(());
-        }
-        let bytes_max = self.gate.size_limit();
-        let fits = page_count.file_bytes(self.hashes.page_size()) <= bytes_max;
-        fits.then_some(())
-            .ok_or(FullReason::SizeLimit { bytes_max })
-    }
-
-    pub(super) fn new(frames: Frames, hashes: PageHashes, gate: Box<dyn Gate>) -> Self {
+    pub(super) fn new(hashes: PageHashes, gate: Box<dyn Gate>) -> Self {
         Self {
-            frames,
             hashes,
             gate,
             source: None,
@@ -164,8 +67,6 @@ impl Shim {
         Self {
             main,
             wal: Cell::new(None),
-            released: Cell::new(false),
-            exempt: Cell::new(None),
             writer: RefCell::new(None),
             is_latched: Cell::new(false),
             page_check: OnceCell::new(),
@@ -183,14 +84,9 @@ impl Shim {
 
     /// Rejects all further writes, and tells the gate why.
     pub(super) fn latch(&self, cause: &str) {
-        self.released.set(false);
-        self.exempt.set(None);
-        self.with_writer(|writer| {
-            writer.frames.clear();
-            if !mutants::is(Bug::FailedCommitNotLatched) && !self.is_latched.replace(true) {
-                writer.gate.fail(cause);
-            }
-        });
+        if !mutants::is(Bug::FailedCommitNotLatched) && !self.is_latched.replace(true) {
+            self.with_writer(|writer| writer.gate.fail(cause));
+        }
     }
 
     pub(super) const fn is_latched(&self) -> bool {
@@ -209,6 +105,16 @@ impl Shim {
     /// Takes the first corrupt page read since the previous call.
     pub(super) fn take_corruption(&self) -> Option<CorruptPage> {
         self.corruption.take()
+    }
+
+    pub(super) fn has_corruption(&self) -> bool {
+        self.corruption.get().is_some()
+    }
+
+    /// Keeps a corrupt page for [`Self::take_corruption`], unless one is waiting there.
+    pub(super) fn note_corruption(&self, corruption: CorruptPage) {
+        self.corruption
+            .set(self.corruption.get().or(Some(corruption)));
     }
 
     /// Returns the location that a read addresses, if its hash is known.
@@ -252,8 +158,7 @@ impl Shim {
         }
         if let Some(corruption) = corruption {
             page_check.report_corrupt(corruption);
-            self.corruption
-                .set(self.corruption.get().or(Some(corruption)));
+            self.note_corruption(corruption);
         }
         Err(ResultCode::IOERR_READ)
     }
@@ -317,13 +222,7 @@ impl Shim {
         Ok(())
     }
 
-    /// Makes this connection the writer instead of `previous`. The connection that has called
-    /// [`Self::become_writer`] must stay open, because it has the locks.
-    pub(super) fn succeed(&self, previous: &Self) {
-        self.writer.swap(&previous.writer);
-    }
-
-    /// Runs `f` on the writer state. Panics unless this is the write connection.
+    /// Runs `f` on the writer state. Panics unless this is the owner.
     pub(super) fn with_writer<T>(&self, f: impl FnOnce(&mut WriterState) -> T) -> T {
         f(self
             .writer
@@ -336,43 +235,6 @@ impl Shim {
         self.writer.borrow().is_some()
     }
 
-    /// Handles xRead on the WAL. Returns `None` if the offset is not in the capture buffer.
-    pub(super) fn read_wal(&self, bytes: &mut [u8], offset: u64) -> Option<Result<(), ResultCode>> {
-        let writer = self.writer.borrow();
-        let frames = &writer.as_ref()?.frames;
-        frames.covers(offset).then(|| {
-            frames
-                .read(bytes, offset)
-                .map_err(|_| ResultCode::IOERR_READ)
-        })
-    }
-
-    /// Handles xWrite on the WAL. Only the write connection may write.
-    pub(super) fn write_wal(&self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
-        let mut writer = self.writer.borrow_mut();
-        let writer = writer.as_mut().filter(|_| !self.is_latched());
-        let writer = writer.ok_or(ResultCode::READONLY)?;
-        if mutants::is(Bug::CaptureAtWrite) {
-            self.wal
-                .get()
-                .map_or(Ok(()), |wal| wal.write(bytes, offset))?;
-        }
-        // The size limit also applies before the commit, which may never come.
-        if bytes.len() == FRAME_HEADER_BYTES {
-            let checked = writer.check_size(PageCount(word(bytes, 0)));
-            checked.map_err(|reason| writer.frames.reject(reason))?;
-        }
-        writer.frames.write(bytes, offset)
-    }
-
-    /// Handles xFileSize on the WAL, given the size of the underlying file.
-    pub(super) fn wal_size(&self, real: u64) -> u64 {
-        let writer = self.writer.borrow();
-        writer
-            .as_ref()
-            .map_or(real, |writer| writer.frames.end().max(real))
-    }
-
     /// Handles xTruncate on the WAL, which discards frames and preallocated space.
     pub(super) fn wal_truncated(&self, bytes: u64) {
         if bytes == 0 {
@@ -383,131 +245,40 @@ impl Shim {
         }
     }
 
-    /// Handles xSync on the WAL, which ends a transaction if the buffer holds a commit frame.
-    ///
-    /// Other syncs, such as those of a checkpoint, do nothing. The Raft log provides durability,
-    /// and frames in an overlay are synced when the checkpoint record is saved.
-    pub(super) fn sync_wal(&self) -> Result<(), ResultCode> {
-        if is_callback_panic_pending() && self.is_writer() {
-            self.latch("one of SQLite's callbacks has panicked on the writer thread");
-            return Err(ResultCode::IOERR_FSYNC);
-        }
-        // A panic must not unwind through SQLite. The latch keeps its leftovers from being used.
-        let cause = match catch_unwind(AssertUnwindSafe(|| self.commit())) {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(CommitError::RolledBack(code))) => return Err(code),
-            Ok(Err(CommitError::NotWritten(ResultCode(code)))) => {
-                format!("failed to write a committed transaction to the WAL (SQLite code {code})")
-            }
-            Err(_) => PANIC_IN_COMMIT.to_owned(),
-        };
-        self.latch(&cause);
-        Err(ResultCode::IOERR_FSYNC)
-    }
-
-    /// Passes the buffered transaction, if any, to the gate and carries out its decision.
-    fn commit(&self) -> Result<(), CommitError> {
-        let mut writer = self.writer.borrow_mut();
-        let Some(writer) = writer.as_mut() else {
-            return Ok(());
-        };
-        let Some(commit) = writer.frames.commit_frame() else {
-            return Ok(());
-        };
-        // Never propose a transaction that read a corrupt page, because its result may be
-        // incomplete.
-        if self.corruption.get().is_some() {
-            writer.frames.clear();
-            return Err(ResultCode::IOERR_FSYNC.into());
-        }
-        let wal = self.wal.get().ok_or(ResultCode::IOERR_FSYNC)?;
-        let last = writer.frames.last_images(commit);
-        let prepared = self.prepare(writer, commit, &last);
-        let source = writer.source.as_ref().ok_or(ResultCode::IOERR_FSYNC)?;
-        let decision = prepared.map(|hashes| {
-            let captured = Captured {
-                is_load: false,
-                frames: &writer.frames,
-                last: &last,
-                page_count: commit.page_count,
-                hashes_before: &writer.hashes,
-                hash_after: writer.hashes.preview(
-                    commit.page_count,
-                    last.pages.iter().copied().zip(hashes.iter().copied()),
-                ),
-                shim: self,
-                source,
-            };
-            (writer.gate.commit(&captured), hashes)
-        });
-        match decision {
-            Ok((CommitDecision::Release, hashes)) => {
-                self.truncate_frames(writer.frames.frame_first);
-                let written = writer.frames.write_to(wal, commit.frame);
-                written.map_err(CommitError::NotWritten)?;
-                let pages = last.pages.iter().zip(&hashes);
-                let written = last.frames.iter().zip(pages);
-                self.frames_written(written.map(|(frame, (page, hash))| (*frame, *page, *hash)));
-                writer.frames.clear();
-                writer.hashes.resize(commit.page_count);
-                for (page, hash) in last.pages.iter().zip(hashes) {
-                    writer.hashes.replace(*page, hash);
-                }
-                self.exempt.set(Some(HeapLimitExemption::new()));
-                self.released.set(true);
-                Ok(())
-            }
-            Ok((CommitDecision::Discard, hashes)) => {
-                if mutants::is(Bug::DiscardedHashesLeft) {
-                    writer.hashes.resize(commit.page_count);
-                    for (page, hash) in last.pages.iter().zip(hashes) {
-                        writer.hashes.replace(*page, hash);
-                    }
-                }
-                writer.frames.clear();
-                Err(ResultCode::IOERR_FSYNC.into())
-            }
-            Err(code) => {
-                writer.frames.clear();
-                Err(code.into())
-            }
-        }
-    }
-
-    /// Does all fallible work before the gate is called, and returns the hashes of the pages.
-    fn prepare(
+    /// Fails if `page_count` pages would grow the database beyond its size limit. `before` is its
+    /// current size, if that differs from the published one.
+    pub(super) fn check_size(
         &self,
-        writer: &mut WriterState,
-        commit: CommitFrame,
-        last: &LastImages,
-    ) -> Result<Vec<PageHash>, ResultCode> {
-        let page_size = writer.hashes.page_size();
-        check_pages(&writer.hashes, commit, last, page_size)?;
-        self.reserve_space(writer, commit, last.pages.len())
-            .map_err(|reason| writer.frames.reject(reason))?;
-        let mut hashes = Vec::with_capacity(last.pages.len());
-        let hash = |page, image: &[u8]| hashes.push(PageHash::of(page, image));
-        let read = writer
-            .frames
-            .for_each_image(last, 0..last.pages.len(), hash);
-        read.map_err(|_| ResultCode::IOERR_READ)?;
-        Ok(hashes)
+        before: Option<PageCount>,
+        page_count: PageCount,
+    ) -> Result<(), FullReason> {
+        self.with_writer(|writer| {
+            if page_count <= before.unwrap_or_else(|| writer.hashes.page_count()) {
+                return Ok(());
+            }
+            let bytes_max = writer.gate.size_limit();
+            let fits = page_count.file_bytes(writer.hashes.page_size()) <= bytes_max;
+            fits.then_some(())
+                .ok_or(FullReason::SizeLimit { bytes_max })
+        })
     }
 
-    /// Secures the disk space for a transaction, in the cluster and in the local WAL and its index.
+    /// Secures the disk space for a transaction of this many `pages`: in the cluster, and in the
+    /// local WAL and its index up to `frame`.
     pub(super) fn reserve_space(
         &self,
-        writer: &mut WriterState,
-        commit: CommitFrame,
+        frame: u32,
         pages: usize,
+        page_count: PageCount,
     ) -> Result<(), FullReason> {
-        let page_size = writer.hashes.page_size();
-        writer.check_size(commit.page_count)?;
-        let checked = writer.gate.check_space(pages, commit.page_count, page_size);
-        checked.map_err(FullReason::Rejected)?;
-        let wal_bytes = frame_offset(commit.frame, page_size) + frame_bytes(page_size);
-        reserve(writer, wal_bytes).map_err(|cause| FullReason::no_space("WAL", cause))?;
-        for region in 0..=index::region_of_frame(commit.frame).region {
+        self.with_writer(|writer| {
+            let page_size = writer.hashes.page_size();
+            let checked = writer.gate.check_space(pages, page_count, page_size);
+            checked.map_err(FullReason::Rejected)?;
+            let wal_bytes = frame_offset(frame, page_size) + frame_bytes(page_size);
+            reserve(writer, wal_bytes).map_err(|cause| FullReason::no_space("WAL", cause))
+        })?;
+        for region in 0..=index::region_of_frame(frame).region {
             if let Err(code) = self.main.region(region) {
                 let cause = io::Error::other(format!("SQLite result code {}", code.0));
                 return Err(FullReason::no_space("WAL-index", cause));
@@ -515,77 +286,6 @@ impl Shim {
         }
         Ok(())
     }
-
-    /// See [`check_transaction`](crate::check_transaction).
-    pub(super) fn check_transaction(&self, pages: u32, pages_min: u32) -> Result<(), FullReason> {
-        let mut writer = self.writer.borrow_mut();
-        let Some(writer) = writer.as_mut() else {
-            return Ok(());
-        };
-        let page_size = writer.hashes.page_size();
-        let bytes_max = writer.frames.transaction_bytes_max;
-        if u64::from(pages) * frame_bytes(page_size) > bytes_max {
-            return Err(FullReason::TooLarge { bytes_max });
-        }
-        let checked = writer
-            .gate
-            .check_space(pages_min as usize, PageCount(pages_min), page_size);
-        checked.map_err(FullReason::Rejected)
-    }
-
-    /// Takes the cause of the last `SQLITE_FULL`, if this shim returned it.
-    pub(super) fn take_full_reason(&self) -> Option<FullReason> {
-        self.writer.borrow_mut().as_mut()?.frames.full_reason.take()
-    }
-
-    /// Handles acquisition and release of the WRITE lock. No transaction is being written at either
-    /// point.
-    pub(super) fn write_lock_changed(&self) {
-        if self.released.get() {
-            self.latch("failed to add a committed transaction to the WAL-index");
-        }
-        if let Some(writer) = self.writer.borrow_mut().as_mut() {
-            writer.frames.clear();
-        }
-    }
-
-    /// Handles xShmBarrier, which SQLite calls when it publishes or reads the WAL-index header.
-    pub(super) fn barrier(&self) {
-        if let Some(writer) = self.writer.borrow().as_ref()
-            && writer.frames.commit_frame().is_some()
-        {
-            // Readers can already see it, so nothing in this process can be trusted.
-            tracing::error!("SQLite published a transaction that bypassed the gate; aborting");
-            std::process::abort();
-        }
-        self.released.set(false);
-        self.exempt.set(None);
-    }
-}
-
-/// Rejects a transaction that has no pages or omits a new page, because it cannot be replicated.
-fn check_pages(
-    hashes: &PageHashes,
-    commit: CommitFrame,
-    last: &LastImages,
-    page_size: PageSize,
-) -> Result<(), ResultCode> {
-    let old = hashes.page_count();
-    let added = last
-        .pages
-        .iter()
-        .filter(|page| !old.contains(**page))
-        .count();
-    if last.pages.is_empty() || added != pages_added(old, commit.page_count, page_size) {
-        tracing::error!(
-            before = old.0,
-            after = commit.page_count.0,
-            added,
-            "the database grew but SQLite did not write all new pages"
-        );
-        return Err(ResultCode::IOERR_FSYNC);
-    }
-    Ok(())
 }
 
 /// Preallocates WAL space, so that the write after the commit cannot fail on a full disk.

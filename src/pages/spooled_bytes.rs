@@ -40,6 +40,11 @@ impl SpooledBytes {
         self
     }
 
+    /// An empty sequence with the same path and memory.
+    pub(super) fn with_same_limits(&self) -> Self {
+        Self::new(self.path.clone(), self.memory_bytes_max)
+    }
+
     /// See [`Self::with_disk_reserve`].
     pub(super) const fn set_disk_reserve(&mut self, bytes: u64) {
         self.disk_reserve_bytes = bytes;
@@ -67,11 +72,6 @@ impl SpooledBytes {
     pub fn truncate(&mut self, length: u64) {
         self.tail.truncate(self.tail_offset(length.min(self.len())));
         self.spooled = self.spooled.min(length);
-    }
-
-    /// Returns all bytes, unless some are in the file.
-    pub(super) fn in_memory(&self) -> Option<&[u8]> {
-        (self.spooled == 0).then_some(&self.tail)
     }
 
     /// The end of the sequence, for appending in place. Call [`Self::spill_excess`] afterwards.
@@ -210,7 +210,7 @@ mod tests {
                     assert_eq!(found, expected[offset..offset + length]);
                 }
                 let fits = expected.len() <= memory_bytes_max;
-                assert_eq!(spooled.in_memory(), fits.then_some(&expected[..]));
+                assert_eq!(spooled.spooled == 0, fits);
             }
         }
     }

@@ -1,24 +1,23 @@
 //! Submitted pages: a mount's transaction, or a step of a load, for the leader to commit.
 //!
 //! The pages are buffered as WAL frames, so the [`Gate`](super::Gate) sees them like a captured
-//! transaction. Once the gate releases them, the leader injects them as a follower does.
+//! transaction. Their commit is always exclusive.
 //!
 //! The pages are untrusted. Whatever could make a node fail to encode, inject or open them is
 //! rejected before the gate is called. B-trees are not checked.
 
-use std::borrow::Cow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use wal::format::{FRAME_HEADER_BYTES, frame_offset};
 use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
-use super::capture::{Captured, CommitFrame, Frames, FullReason, LastImages};
+use super::capture::{Frames, FullReason, LastImages};
+use super::commit::{Commit, CommitError};
 use super::error::Error;
-use super::ffi::ResultCode;
-use super::inject::{self, Change};
+use super::gate::CommitDecision;
+use super::inject;
 use super::page_hashes::PageHashes;
 use super::page_order::PageOrder;
-use super::shim::{CommitDecision, PANIC_IN_COMMIT, Shim, WriterState};
+use super::pending::PendingCommits;
+use super::shim::Shim;
 use super::spooled_bytes::SpooledBytes;
 use super::submitted_header::{self, HEADER_BYTES, SubmittedHeaderError};
 use super::wal_index::failed;
@@ -129,25 +128,21 @@ impl SubmittedPages {
         if let Some(header) = &self.header {
             submitted_header::check(header, page_size, page_count)?;
         }
-        let frames_before = inject::frames_before_next(shim, page_size);
-        let frames_before = frames_before.map_err(SubmitError::Local)?;
-        let frame = frames_before.saturating_add(self.frame_count());
-        let commit = CommitFrame { frame, page_count };
-        let mut decision = CommitDecision::Discard;
-        let finished = catch_unwind(AssertUnwindSafe(|| {
-            decision = shim.with_writer(|writer| self.propose(shim, writer, commit, hash_after))?;
-            if decision == CommitDecision::Release
-                && let Err(error) = self.inject(shim, page_count, hash_after)
-            {
-                shim.latch(&format!("failed to write a committed transaction: {error}"));
-            }
-            Ok::<_, FullReason>(())
-        }));
-        match finished {
-            Ok(proposed) => proposed?,
-            Err(_) => shim.latch(PANIC_IN_COMMIT),
-        }
-        Ok(decision)
+        let commit = Commit {
+            frames: &self.frames,
+            last: &self.last,
+            hashes: &self.hashes,
+            page_count,
+            pending: &PendingCommits::default(),
+            may_pend: false,
+            is_load: self.is_load,
+        };
+        commit
+            .propose(shim, hash_after)
+            .map_err(|error| match error {
+                CommitError::Full(reason) => SubmitError::Full(reason),
+                CommitError::Local(error) => SubmitError::Local(error),
+            })
     }
 
     /// Checks the page numbers against the database, and returns its hash after the transaction.
@@ -180,46 +175,5 @@ impl SubmittedPages {
         let hash_after = before.preview(page_count, pages().zip(self.hashes.iter().copied()));
         inject::expect_hash(claimed.unwrap_or(hash_after), hash_after)?;
         Ok(hash_after)
-    }
-
-    fn propose(
-        &self,
-        shim: &Shim,
-        writer: &mut WriterState,
-        commit: CommitFrame,
-        hash_after: DatabaseHash,
-    ) -> Result<CommitDecision, FullReason> {
-        shim.reserve_space(writer, commit, self.last.pages.len())?;
-        Ok(writer.gate.commit(&Captured {
-            frames: &self.frames,
-            last: &self.last,
-            page_count: commit.page_count,
-            hashes_before: &writer.hashes,
-            hash_after,
-            is_load: self.is_load,
-            shim,
-            source: writer.source.as_ref().expect("the database is open"),
-        }))
-    }
-
-    fn inject(
-        &self,
-        shim: &Shim,
-        page_count: PageCount,
-        hash_after: DatabaseHash,
-    ) -> Result<(), Error> {
-        let read = |(page, frame): (&PageNumber, &u32)| {
-            let mut image = vec![0; self.frames.page_size.len()];
-            let read = self.frames.read_page(*frame, &mut image);
-            read.map_err(|_| failed("read the spool file")(ResultCode::IOERR_READ))?;
-            Ok((*page, Cow::Owned(image)))
-        };
-        let change = Change {
-            page_count,
-            hash_before: shim.with_writer(|writer| writer.hashes.sum()),
-            hash_after,
-            pages: &mut self.last.pages.iter().zip(&self.last.frames).map(read),
-        };
-        inject::inject(shim, change)
     }
 }

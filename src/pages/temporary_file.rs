@@ -193,7 +193,7 @@ unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) 
     })
 }
 
-unsafe extern "C" fn check_reserved_lock(
+pub(super) unsafe extern "C" fn check_reserved_lock(
     _: *mut sqlite::sqlite3_file,
     reserved: *mut c_int,
 ) -> c_int {
@@ -203,7 +203,7 @@ unsafe extern "C" fn check_reserved_lock(
 }
 
 /// A file that only its connection sees needs neither locks nor durability.
-extern "C" fn succeed(_: *mut sqlite::sqlite3_file, _: c_int) -> c_int {
+pub(super) extern "C" fn succeed(_: *mut sqlite::sqlite3_file, _: c_int) -> c_int {
     sqlite::SQLITE_OK
 }
 
@@ -211,6 +211,6 @@ extern "C" fn file_control(_: *mut sqlite::sqlite3_file, _: c_int, _: *mut c_voi
     sqlite::SQLITE_NOTFOUND
 }
 
-extern "C" fn zero(_: *mut sqlite::sqlite3_file) -> c_int {
+pub(super) extern "C" fn zero(_: *mut sqlite::sqlite3_file) -> c_int {
     0
 }

@@ -36,6 +36,14 @@ pub fn with_any_schema<T, E: From<rusqlite::Error>>(
         }
         _ => {}
     }
+    with_empty_schema(connection, configure)
+}
+
+/// Runs `configure` without loading the schema.
+pub(super) fn with_empty_schema<T, E: From<rusqlite::Error>>(
+    connection: &Connection,
+    configure: impl FnOnce() -> Result<T, E>,
+) -> Result<T, E> {
     let _exempt = HeapLimitExemption::new();
     // With this option, SQLite takes an interrupted load for a complete one.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;

@@ -1,10 +1,10 @@
 //! The `wallaby` VFS: SQLite's default VFS with a [`Shim`] around the main file and the WAL.
 //!
-//! Both the write connection and the read connections use it. Page reads are verified by a
-//! [`PageCheck`], and the shim of a read connection rejects WAL writes. Temporary files are
-//! replaced by `temporary_file`, and rollback journals pass through to the underlying VFS. The
-//! logic is in `shim`; this module only adapts it to the C interface ("The OS Backend (VFS) To
-//! SQLite", sqlite3_io_methods). A method catches panics unless it only forwards its arguments.
+//! Page reads are verified by a [`PageCheck`], and WAL writes are rejected. The files of the write
+//! connection are replaced by `workspace_file`, and temporary files by `temporary_file`. Rollback
+//! journals pass through to the underlying VFS. The logic is in `shim`; this module only adapts it
+//! to the C interface ("The OS Backend (VFS) To SQLite", sqlite3_io_methods). A method catches
+//! panics unless it only forwards its arguments.
 
 #![allow(unsafe_code)]
 
@@ -26,10 +26,13 @@ use super::capture::FullReason;
 use super::corruption::CorruptPage;
 use super::error::Error;
 use super::ffi::{self, ResultCode};
+use super::gate::Wait;
 use super::image;
 use super::page_check::PageCheck;
 use super::shim::Shim;
 use super::temporary_file::{self, TemporaryFile};
+use super::workspace::Workspace;
+use super::workspace_file::{self, WorkspaceFile, with_workspace};
 
 /// The name under which the VFS is registered.
 pub const NAME: &str = "wallaby";
@@ -51,6 +54,8 @@ enum Kind {
 const _: () = assert!(align_of::<ShimFile>() <= 8 && size_of::<ShimFile>().is_multiple_of(8));
 
 const _: () = assert!(size_of::<TemporaryFile>() <= size_of::<ShimFile>());
+
+const _: () = assert!(size_of::<WorkspaceFile>() <= size_of::<ShimFile>());
 
 static METHODS: sqlite::sqlite3_io_methods = sqlite::sqlite3_io_methods {
     // Version 2: shared memory, but no memory-mapped pages, which would bypass xRead.
@@ -135,10 +140,10 @@ unsafe impl Sync for BaseVfs {}
 static BASE_VFS: OnceLock<BaseVfs> = OnceLock::new();
 
 /// A handle to the shim of a connection that uses this VFS. Valid while the connection is open.
-pub(super) struct Handle(Rc<Shim>);
+pub(super) struct Handle(pub(super) Rc<Shim>);
 
-// SAFETY: the other `Rc` references are in the connection's files. The connection moves together
-// with the handle (both are fields of `Database`), so only one thread at a time touches the count.
+// SAFETY: the other `Rc` references are in the connection's files and in the workspace. These move
+// with the handle (all are fields of `Database`), so only one thread at a time touches the count.
 unsafe impl Send for Handle {}
 
 impl std::ops::Deref for Handle {
@@ -181,12 +186,19 @@ pub fn enable_verification(
 
 /// Takes the first corrupt page that the connection has read since the previous call.
 pub fn take_corruption(connection: &Connection) -> Option<CorruptPage> {
-    shim_of(connection).ok()?.take_corruption()
+    with_workspace(connection, |workspace| workspace.shim().take_corruption())
+        .unwrap_or_else(|| shim_of(connection).ok()?.take_corruption())
+}
+
+/// On the write connection, waits until no commit is pending. Other connections then see the state
+/// on which its open transaction began.
+pub fn wait_for_pending_commits(connection: &Connection) {
+    with_workspace(connection, |workspace| workspace.settle(Wait::FOR_ALL));
 }
 
 /// Takes the cause of the connection's last `SQLITE_FULL`, or `None` if this VFS did not cause it.
 pub fn take_full_reason(connection: &Connection) -> Option<FullReason> {
-    shim_of(connection).ok()?.take_full_reason()
+    with_workspace(connection, Workspace::take_full_reason)?
 }
 
 /// Checks that a transaction on the write connection may change `pages` pages, and that the cluster
@@ -200,7 +212,8 @@ pub fn check_transaction(
     pages: u32,
     pages_min: u32,
 ) -> Result<(), FullReason> {
-    shim_of(connection).map_or(Ok(()), |shim| shim.check_transaction(pages, pages_min))
+    let check = |workspace: &Workspace| workspace.check_transaction(pages, pages_min);
+    with_workspace(connection, check).unwrap_or(Ok(()))
 }
 
 /// Returns whether a file was opened by this VFS.
@@ -255,16 +268,19 @@ unsafe fn open_file(
     flags_out: *mut c_int,
 ) -> c_int {
     let image = image::OPENING.take();
-    if name.is_null() || image.is_some() {
-        // SAFETY: `file` has space for a ShimFile, which is larger. The out-pointer is null or
-        // valid.
-        unsafe {
+    let is_temporary = name.is_null() || image.is_some();
+    // SAFETY: these are the arguments of xOpen. `file` has space for a ShimFile, which is at least
+    // as large as the other kinds. The out-pointer is null or valid.
+    unsafe {
+        if is_temporary {
             temporary_file::open(file, image);
+        }
+        if is_temporary || workspace_file::open(name, file, flags) {
             if let Some(flags_out) = NonNull::new(flags_out) {
                 flags_out.write(flags);
             }
+            return sqlite::SQLITE_OK;
         }
-        return sqlite::SQLITE_OK;
     }
     let Some(BaseVfs(vfs)) = BASE_VFS.get() else {
         return sqlite::SQLITE_CANTOPEN;
@@ -376,23 +392,16 @@ unsafe extern "C" fn read(
     catch_callback_panic(sqlite::SQLITE_IOERR_READ, || {
         // SAFETY: SQLite passes an open file of this VFS.
         let (kind, shim, real) = unsafe { parts(file) };
-        let is_wal = kind == Kind::Wal;
-        if let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset)) {
-            let location = shim.location(is_wal, position, length);
-            if is_wal || location.is_some() {
-                // SAFETY: SQLite provides a buffer of `count` bytes. It may be uninitialized, so it
-                // is zeroed before it is borrowed.
-                let buffer = unsafe {
-                    ptr::write_bytes(bytes.cast::<u8>(), 0, length);
-                    slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
-                };
-                if is_wal && let Some(result) = shim.read_wal(buffer, position) {
-                    return ResultCode::of(result);
-                }
-                if let Some(location) = location {
-                    return ResultCode::of(shim.read_verified(real, location, position, buffer));
-                }
-            }
+        if let (Ok(length), Ok(position)) = (usize::try_from(count), u64::try_from(offset))
+            && let Some(location) = shim.location(kind == Kind::Wal, position, length)
+        {
+            // SAFETY: SQLite provides a buffer of `count` bytes. It may be uninitialized, so it is
+            // zeroed before it is borrowed.
+            let buffer = unsafe {
+                ptr::write_bytes(bytes.cast::<u8>(), 0, length);
+                slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
+            };
+            return ResultCode::of(shim.read_verified(real, location, position, buffer));
         }
         match real.methods().xRead {
             Some(read) => shim.disk_call(|| {
@@ -420,7 +429,7 @@ unsafe extern "C" fn write(
         let buffer = unsafe { slice::from_raw_parts(bytes.cast::<u8>(), length) };
         ResultCode::of(match kind {
             Kind::Main => shim.write_main(buffer, position),
-            Kind::Wal => shim.write_wal(buffer, position),
+            Kind::Wal => Err(ResultCode::READONLY),
         })
     })
 }
@@ -444,26 +453,17 @@ unsafe extern "C" fn truncate(file: *mut sqlite::sqlite3_file, size: i64) -> c_i
     })
 }
 
-/// Syncing the main file is a no-op, so that the writer thread does not wait for the disk. A
-/// checkpoint takes effect only with its record, and saving the record syncs the file first through
-/// a separate descriptor.
-unsafe extern "C" fn sync(file: *mut sqlite::sqlite3_file, _flags: c_int) -> c_int {
-    catch_callback_panic(sqlite::SQLITE_IOERR_FSYNC, || {
-        // SAFETY: SQLite passes an open file of this VFS.
-        let (kind, shim, _) = unsafe { parts(file) };
-        ResultCode::of(match kind {
-            Kind::Main => Ok(()),
-            Kind::Wal => shim.sync_wal(),
-        })
-    })
+/// Does nothing, so that the writer thread does not wait for the disk. A checkpoint takes effect
+/// only with its record, and saving the record syncs the files first through separate descriptors.
+extern "C" fn sync(_: *mut sqlite::sqlite3_file, _flags: c_int) -> c_int {
+    sqlite::SQLITE_OK
 }
 
 unsafe extern "C" fn file_size(file: *mut sqlite::sqlite3_file, size: *mut i64) -> c_int {
     catch_callback_panic(sqlite::SQLITE_IOERR_FSTAT, || {
         // SAFETY: SQLite passes an open file of this VFS.
-        let (kind, shim, real) = unsafe { parts(file) };
+        let (_, _, real) = unsafe { parts(file) };
         let bytes = match real.size() {
-            Ok(bytes) if kind == Kind::Wal => shim.wal_size(bytes),
             Ok(bytes) => bytes,
             Err(code) => return code.0,
         };
@@ -543,19 +543,14 @@ unsafe extern "C" fn sector_size(file: *mut sqlite::sqlite3_file) -> c_int {
     }
 }
 
-/// Adds two capabilities so that xSync on the WAL occurs only at a commit. Without
-/// POWERSAFE_OVERWRITE, SQLite repeats the commit frame up to a sector boundary and syncs in the
-/// middle of a frame. Without SEQUENTIAL, it syncs the WAL header separately. Neither safeguard is
-/// needed, because recovery relies on the Raft log and the checkpoint record.
 unsafe extern "C" fn device_characteristics(file: *mut sqlite::sqlite3_file) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
     let (_, _, real) = unsafe { parts(file) };
-    let base = match real.methods().xDeviceCharacteristics {
+    match real.methods().xDeviceCharacteristics {
         // SAFETY: the underlying file is open.
         Some(characteristics) => unsafe { characteristics(real.as_ptr()) },
         None => 0,
-    };
-    base | sqlite::SQLITE_IOCAP_POWERSAFE_OVERWRITE | sqlite::SQLITE_IOCAP_SEQUENTIAL
+    }
 }
 
 unsafe extern "C" fn shm_map(
@@ -578,7 +573,7 @@ unsafe extern "C" fn shm_map(
     })
 }
 
-/// The write connection holds WRITE and CHECKPOINT for its lifetime, so those two locks are removed
+/// The owner holds WRITE and CHECKPOINT for its lifetime, so those two locks are removed
 /// from the requested range.
 unsafe extern "C" fn shm_lock(
     file: *mut sqlite::sqlite3_file,
@@ -592,9 +587,6 @@ unsafe extern "C" fn shm_lock(
         let mut first = first;
         let mut count = count;
         if shim.is_writer() {
-            if first <= c_int::from(index::LOCK_WRITE) {
-                shim.write_lock_changed();
-            }
             let held = (c_int::from(index::LOCK_CHECKPOINT) + 1 - first).clamp(0, count);
             first += held;
             count -= held;
@@ -622,8 +614,7 @@ unsafe extern "C" fn shm_lock(
 
 unsafe extern "C" fn shm_barrier(file: *mut sqlite::sqlite3_file) {
     // SAFETY: SQLite passes an open file of this VFS.
-    let (_, shim, real) = unsafe { parts(file) };
-    catch_callback_panic((), || shim.barrier());
+    let (_, _, real) = unsafe { parts(file) };
     real.barrier();
 }
 

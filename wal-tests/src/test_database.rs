@@ -1,6 +1,7 @@
 //! A `pages` database without Raft, whose commit gate is controlled by the test.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,14 +9,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use pages::{
     AutoVacuum, Backfill, Captured, Change, Checkpoint, CheckpointRecord, CommitDecision, Database,
-    DatabaseOptions, Error, Gate, LoadFile, PageHashes, RecordDraft, Redo, SpooledBytes, StartLock,
-    SubmitError, SubmittedPages, create, genesis_page,
+    DatabaseOptions, DatabaseSnapshot, Error, Gate, LoadFile, PageHashes, PendingDecision,
+    RecordDraft, Redo, SpooledBytes, StartLock, SubmitError, SubmittedPages, Wait, create,
+    genesis_page,
 };
 use rusqlite::Connection;
 use wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Position,
 };
+
+use crate::seed::Random;
 
 /// A log position at `index` in term 1.
 #[must_use]
@@ -37,6 +41,12 @@ struct State {
     patches: bool,
     asked: usize,
     released: Vec<Bytes>,
+    may_pend: bool,
+    /// Decides pending commits although nothing waits for them.
+    random: Option<Random>,
+    /// The pending commits, each with the value of `asked` before it.
+    pending: VecDeque<(usize, Bytes)>,
+    dropped: Vec<usize>,
 }
 
 impl TestGate {
@@ -48,6 +58,26 @@ impl TestGate {
     /// Sets whether subsequent deltas hold patches instead of full pages.
     pub fn patches(&self, patches: bool) {
         self.0.lock().expect("the gate is poisoned").patches = patches;
+    }
+
+    /// Lets subsequent commits be pending. They are released when the database waits for them. With
+    /// `random`, they are also released and dropped at any other opportunity.
+    pub fn pend(&self, random: Option<Random>) {
+        let mut state = self.0.lock().expect("the gate is poisoned");
+        state.may_pend = true;
+        state.random = random;
+    }
+
+    /// The number of pending commits.
+    #[must_use]
+    pub fn pending(&self) -> usize {
+        self.0.lock().expect("the gate is poisoned").pending.len()
+    }
+
+    /// The pending commits that were dropped, each as the value of [`Self::asked`] before it.
+    #[must_use]
+    pub fn dropped(&self) -> Vec<usize> {
+        self.0.lock().expect("the gate is poisoned").dropped.clone()
     }
 
     /// The number of transactions that have reached the gate.
@@ -64,6 +94,33 @@ impl TestGate {
 }
 
 impl Gate for TestGate {
+    fn may_pend(&mut self, _: usize, _: PageSize) -> bool {
+        self.0.lock().expect("the gate is poisoned").may_pend
+    }
+
+    fn next_decision(
+        &mut self,
+        wait: Wait,
+        _: &dyn Fn() -> Result<DatabaseSnapshot, Error>,
+    ) -> Option<PendingDecision> {
+        let state = &mut *self.0.lock().expect("the gate is poisoned");
+        let pending = state.pending.len();
+        let mut is_released = pending > wait.pending_max;
+        if let Some(random) = &mut state.random {
+            if random.chance(1) {
+                let kept = random.below(pending);
+                state
+                    .dropped
+                    .extend(state.pending.drain(kept..).map(|(number, _)| number));
+                return Some(PendingDecision::Discard { kept });
+            }
+            is_released |= random.chance(2);
+        }
+        let (_, delta) = is_released.then(|| state.pending.pop_front())??;
+        state.released.push(delta);
+        Some(PendingDecision::Release)
+    }
+
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {
         let mut state = self.0.lock().expect("the gate is poisoned");
         state.asked += 1;
@@ -76,6 +133,11 @@ impl Gate for TestGate {
         } else {
             encode(transaction)
         };
+        if transaction.may_pend() {
+            let number = state.asked - 1;
+            state.pending.push_back((number, encoded));
+            return CommitDecision::Pending;
+        }
         state.released.push(encoded);
         CommitDecision::Release
     }

@@ -1,7 +1,6 @@
 //! Capture of transactions on the write connection: at COMMIT, the gate releases or discards the
 //! captured pages.
 
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -13,7 +12,6 @@ use pages::{
 use rusqlite::{Connection, ErrorCode};
 use wal::{Delta, PageSize};
 use wal_tests::scratch;
-use wal_tests::subprocess::isolated_output;
 use wal_tests::test_database::{TestDatabase, reader, redo, run};
 
 fn create(dir: &Path, options: DatabaseOptions) -> TestDatabase {
@@ -98,7 +96,7 @@ fn transaction_is_invisible_until_gate_releases_it() {
             assert_eq!(*seen.lock().unwrap(), [(0, 0)]);
             let expected = match decision {
                 CommitDecision::Release => 100,
-                CommitDecision::Discard => 0,
+                _ => 0,
             };
             assert_eq!(outcome.is_ok(), expected == 100);
             assert!(sql.is_autocommit());
@@ -281,20 +279,18 @@ fn panic_in_gate_latches_database() {
 }
 
 #[test]
-fn commit_bypassing_gate_aborts_process() {
-    let end = isolated_output(|| {
-        // The process aborts, so an in-memory directory would never be removed.
-        let dir = scratch::on_disk();
-        let node = create(dir.path(), DatabaseOptions::default());
-        // Without xSync calls, SQLite would publish a transaction that the gate has not seen.
-        node.sql()
-            .execute_batch("PRAGMA synchronous = OFF; CREATE TABLE t(a)")
-            .unwrap();
-    });
-    assert_eq!(end.status.signal(), Some(SIGABRT));
+fn commit_bypassing_gate_latches_database() {
+    let dir = scratch::in_memory();
+    let node = create(dir.path(), DatabaseOptions::default());
+    // Without xSync calls, SQLite would report a commit that the gate has not seen.
+    let sql = "PRAGMA synchronous = OFF; CREATE TABLE t(a)";
+    node.sql().execute_batch(sql).unwrap();
+    assert!(matches!(
+        node.database.snapshot(),
+        Err(pages::Error::Latched)
+    ));
+    assert!(node.reader().prepare("SELECT * FROM t").is_err());
 }
-
-const SIGABRT: i32 = 6;
 
 #[test]
 #[ignore = "writes 4 GiB; run manually after changing capture: cargo test --test layers lock_byte -- --ignored"]

@@ -118,7 +118,7 @@ fn run(seed: u64) {
     }
 }
 
-fn replica(
+pub(crate) fn replica(
     dir: &Path,
     page_size: u32,
     auto_vacuum: AutoVacuum,
@@ -128,7 +128,7 @@ fn replica(
     TestDatabase::create(dir, PageSize::new(page_size).unwrap(), auto_vacuum, options)
 }
 
-fn checkpoint(replica: &mut TestDatabase, random: &mut Random) {
+pub(crate) fn checkpoint(replica: &mut TestDatabase, random: &mut Random) {
     let wait = Duration::from_millis(1);
     let kind = random.pick(&[
         Checkpoint::Passive,
@@ -222,14 +222,14 @@ impl Trio {
 }
 
 /// Steps through all rows, because `PRAGMA incremental_vacuum` does its work while being stepped.
-fn run_to_end(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
+pub(crate) fn run_to_end(connection: &Connection, sql: &str) -> rusqlite::Result<()> {
     let mut statement = connection.prepare(sql)?;
     let mut rows = statement.query(())?;
     while rows.next()?.is_some() {}
     Ok(())
 }
 
-fn integrity_check(connection: &Connection) {
+pub(crate) fn integrity_check(connection: &Connection) {
     let result: String = connection
         .query_row("PRAGMA integrity_check", (), |row| row.get(0))
         .unwrap();
@@ -237,7 +237,7 @@ fn integrity_check(connection: &Connection) {
 }
 
 /// The schema and all rows of all tables.
-fn rows(connection: &Connection) -> Vec<Vec<Value>> {
+pub(crate) fn rows(connection: &Connection) -> Vec<Vec<Value>> {
     let schema = query(
         connection,
         "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY type, name",

@@ -39,3 +39,4 @@ mod statistics;
 mod submitted;
 mod tidy;
 mod transport;
+mod workspace;

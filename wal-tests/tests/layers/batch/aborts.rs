@@ -375,7 +375,10 @@ fn rest_of_a_lost_transaction_does_not_run() {
     let mistyped = "INSERT INTO foo(id) VALUES ('x')";
     let after = "INSERT INTO foo(name) VALUES ('after')";
     let delete = "DELETE FROM foo";
-    let requests: [(&[&str], i64); 8] = [
+    let trigger = "CREATE TRIGGER t AFTER INSERT ON foo BEGIN SELECT 1; END";
+    let requests: [(&[&str], i64); 10] = [
+        (&["BEGIN", ENDLESS, trigger, delete, "ROLLBACK"], 1),
+        (&["BEGIN", ENDLESS, "COMMIT TRANSACTION x y", delete], 1),
         (&["BEGIN", ENDLESS, delete, "ROLLBACK", after], 2),
         (&["BEGIN", ENDLESS, delete, "COMMIT", after], 2),
         (&["BEGIN", ENDLESS, "VACUUM", delete, "END", after], 2),

@@ -33,11 +33,12 @@ const REPLICA_LAYERS: [&str; 21] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 15] = [
+const FILES_WITH_UNSAFE: [&str; 16] = [
     "src/cli/allocator.rs",
     "src/pages/ffi.rs",
     "src/pages/temporary_file.rs",
     "src/pages/vfs.rs",
+    "src/pages/workspace_file.rs",
     "src/platform/linux/futex.rs",
     "src/platform/linux/mounts.rs",
     "src/platform/macos.rs",
