@@ -309,6 +309,10 @@ impl Leadership for GroupLeadership {
         Box::pin(async { drop(self.consensus.raft().trigger().heartbeat().await) })
     }
 
+    fn has_ample_space(&self, required: Reservation) -> bool {
+        self.space.is_ample(required)
+    }
+
     fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {
         Ok(self.space.deduct(required, database_bytes)?)
     }

@@ -80,6 +80,14 @@ impl QuorumSpace {
         })
     }
 
+    /// Whether a transaction needs no check, which would cost more than the write: a node without
+    /// room for a small write would have reported low space. Any other commit is exclusive.
+    pub(crate) fn is_ample(&self, required: Reservation) -> bool {
+        required.log <= LARGE_BYTES
+            && self.disk_space.low_space_warning().is_none()
+            && self.progress.all_have_disk_space()
+    }
+
     /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.
     /// Blocks while voters are polled.
     pub(crate) fn deduct(
@@ -87,13 +95,7 @@ impl QuorumSpace {
         required: Reservation,
         database_bytes: u64,
     ) -> Result<(), QuorumSpaceError> {
-        // Fast path: a node without room for a small write would have reported low space, and the
-        // full check would cost more than the write.
-        let is_small = required.log <= LARGE_BYTES;
-        if is_small
-            && self.disk_space.low_space_warning().is_none()
-            && self.progress.all_have_disk_space()
-        {
+        if self.is_ample(required) {
             self.progress.spend(required);
             return Ok(());
         }

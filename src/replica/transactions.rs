@@ -350,7 +350,7 @@ impl TransactionService {
                     }
                     _ => reader.held.take().map_or(Target::Ended, Target::Reader),
                 },
-                Location::Ended(_) => Target::Ended,
+                Location::Deciding | Location::Ended(_) => Target::Ended,
             });
         let limits = self.transactions.limits;
         match (target, self.watches.readers()) {

@@ -185,6 +185,14 @@ counted! {
         DeltaStoredBytes = ("replication", "stored_bytes"),
         /// Total bytes of committed deltas, including headers and page tables.
         DeltaBytes = ("replication", "delta_bytes"),
+        /// Commits that this node proposed while an earlier one still waited for its quorum.
+        CommitsPipelined = ("replication", "pipelined_commits"),
+        /// Commits that this node gave up with an unknown outcome, usually in a change of leader.
+        CommitsDropped = ("replication", "dropped_commits"),
+        /// Times that this node gave up commits with an unknown outcome.
+        QueuesDropped = ("replication", "dropped_queues"),
+        /// Times that this node gave up commits after those directly ahead of them had committed.
+        QueuesPartlyDropped = ("replication", "partly_dropped_queues"),
         /// Total bytes of log entries sent to other nodes, before encryption.
         AppendBytesSent = ("replication", "bytes_sent"),
         /// Snapshot pages sent to other nodes.

@@ -133,7 +133,7 @@ impl Control {
         run(&self.guard, &mut self.begin_deferred)
     }
 
-    /// Commits. On the write connection, this blocks until Raft has decided the outcome.
+    /// Commits. On the write connection, this passes the commit gate, and may block.
     pub(crate) fn commit(&mut self) -> Result<(), Failure> {
         let result = run(&self.guard, &mut self.commit);
         // A transaction that the commit gate gave up on may still be committed by the next leader.

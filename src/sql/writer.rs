@@ -249,7 +249,7 @@ impl Writer {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
         let (mut executor, pragmas) = pages::with_any_schema(connection, || {
-            // FULL makes SQLite call xSync at every commit, where the commit waits for Raft.
+            // FULL makes SQLite call xSync at every commit, where the commit is proposed.
             connection.execute_batch("PRAGMA synchronous=FULL")?;
             if options.limits.is_heap_shared {
                 let cache_kib = options.limits.cache_bytes_max >> 10;

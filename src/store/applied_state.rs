@@ -1,9 +1,9 @@
 //! The applied state: how far this node has applied the log, and the membership at that point.
 //!
 //! Entries are applied in order, so there is one writer at a time. The writer thread advances the
-//! state when pages change (after an injection or SQLite's COMMIT), and the apply task advances it
-//! for all other entries. The writer thread therefore always sees a database and an applied state
-//! that agree.
+//! state when pages change (after an injection or its own commit), and the apply task advances it
+//! for all other entries. Another thread can publish a commit only while the writer thread runs
+//! SQL. Otherwise the writer thread always sees a database and an applied state that agree.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,8 +1,8 @@
 //! The openraft state machine, which applies committed log entries to the local database.
 //!
-//! Entries are applied in order. A delta that this node is waiting to commit is *released*: SQLite
-//! finishes its own COMMIT. Any other accepted delta is *injected*: its pages are written into the
-//! database without running SQL. All remaining entries leave the database unchanged.
+//! Entries are applied in order. A delta that this node has in flight is *released*: the writer
+//! thread publishes the pages that it has captured. Any other accepted delta is *injected*: its
+//! pages are rebuilt from the entry. All remaining entries leave the database unchanged.
 //!
 //! Nothing is released or injected until the entry is durable in the local log. openraft may call
 //! `apply` earlier, but recovery could not account for a page that reached the database before its
@@ -11,14 +11,15 @@
 use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::EntryResponder;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
+use tokio::time::timeout;
 
 use crate::applied_state::AppliedStateTracker;
 use crate::chunks::StagedChunks;
@@ -26,7 +27,7 @@ use crate::disk_space::DiskSpace;
 use crate::disk_watch::write_back_time;
 use crate::gate::Origin;
 use crate::hash_chain::{HashChain, RESTART_ADVICE};
-use crate::in_flight::{Discard, InFlight};
+use crate::in_flight::InFlight;
 use crate::members::{describe_changes, is_fully_joined};
 use crate::open::Store;
 use crate::rebuild;
@@ -39,12 +40,14 @@ use crate::stages::{Stage, Stages};
 use crate::watches::DurableCheckpoint;
 use crate::writer_thread::{Job, WriterHandle};
 use mutants::{self, Bug};
+use pages::Publisher;
 use raft_log::log::Log;
 use raft_log::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
     position_of,
 };
 use runtime::authorizer::Authorizer;
+use runtime::blocking::blocking;
 use runtime::counters::{Counters, NodeCounter};
 use runtime::environment::Environment;
 use runtime::error::Error;
@@ -64,6 +67,7 @@ pub enum SnapshotData {
 pub struct StateMachine {
     writer_thread: Arc<WriterHandle>,
     in_flight: Arc<InFlight>,
+    publisher: Arc<OnceLock<Publisher>>,
     applied_state: Arc<AppliedStateTracker>,
     log: Log,
     health: Arc<Health>,
@@ -92,6 +96,7 @@ impl StateMachine {
         Self {
             writer_thread: Arc::clone(&store.writer_thread),
             in_flight: Arc::clone(&store.in_flight),
+            publisher: Arc::clone(&store.watches.publisher),
             applied_state: Arc::clone(&store.applied_state),
             log: store.log.clone(),
             health: Arc::clone(&env.health),
@@ -125,7 +130,7 @@ impl StateMachine {
         drop(wait);
         durable.map_err(io::Error::other)?;
         let reason = "another leader has taken over";
-        wait_settled(self.in_flight.discard_before(log_id.leader_id, reason)).await;
+        self.in_flight.discard_before(log_id.leader_id, reason);
         self.check_not_failed()?;
         match entry.payload {
             EntryPayload::Blank => Ok(self.pass(position, None)),
@@ -222,25 +227,20 @@ impl StateMachine {
             self.settings.apply(position.index, &delta);
         }
         // A leftover chunk of an earlier, discarded proposal from this node does not affect the
-        // current proposal. Any delta that changes the database does: it invalidates the proposal's
-        // base.
+        // current ones. Any delta that changes the database does: it invalidates their base.
         if !ours && (!from_us || verdict == FenceDecision::Accept) {
             let reason = "another leader's transaction replaced it";
-            wait_settled(self.in_flight.discard_any(reason)).await;
+            self.in_flight.discard_all(reason);
         }
         match (verdict, ours) {
             (FenceDecision::Accept, true) => match self.in_flight.release(sequence, position) {
-                Some(proposal) => {
-                    wait_settled(Some(proposal)).await;
+                Some(published) => {
+                    self.wait_published(published).await;
                     self.check_not_failed()?;
                     self.chunks = None;
                 }
-                // The proposal was discarded concurrently, so SQLite is rolling back a transaction
-                // that Raft has committed. Inject the delta instead.
-                None => {
-                    wait_settled(self.in_flight.discard_any("this node is shutting down")).await;
-                    self.inject(delta, position).await?;
-                }
+                // The proposal was discarded concurrently, although Raft has committed it.
+                None => self.inject(delta, position).await?,
             },
             (FenceDecision::Accept, false) => self.inject(delta, position).await?,
             // Stage this node's own chunks too: the proposal may be discarded while its chunks stay
@@ -251,13 +251,8 @@ impl StateMachine {
             }
             (FenceDecision::Reject, ours) => {
                 if ours {
-                    let reason =
-                        "the transaction was executed on a stale database state".to_owned();
-                    wait_settled(
-                        self.in_flight
-                            .discard(sequence, Discard::NotCommitted(reason)),
-                    )
-                    .await;
+                    let reason = "the transaction was executed on a stale database state";
+                    self.in_flight.discard(sequence, reason.to_owned());
                 }
                 self.chunks = None;
                 self.applied_state.advance(|state| state.fence = fence);
@@ -271,6 +266,18 @@ impl StateMachine {
             FenceDecision::Reject => Applied::Rejected,
             FenceDecision::Stage => Applied::Staged,
         })
+    }
+
+    /// Waits until a released commit is published, or the database has failed. The writer thread
+    /// publishes it before its next job, unless a later statement keeps that thread busy.
+    async fn wait_published(&self, mut published: oneshot::Receiver<()>) {
+        while timeout(PUBLISH_DELAY_MAX, &mut published).await.is_err() {
+            if let Some(publisher) = self.publisher.get().cloned()
+                && !mutants::is(Bug::DecidedCommitWaits)
+            {
+                blocking(move || publisher.publish_decided()).await;
+            }
+        }
     }
 
     fn count(&self, delta: &Delta) {
@@ -394,11 +401,8 @@ impl StateMachine {
             // up to date.
             return Ok(());
         };
-        wait_settled(
-            self.in_flight
-                .discard_any("a snapshot replaced the database"),
-        )
-        .await;
+        self.in_flight
+            .discard_all("a snapshot replaced the database");
         self.chunks = None;
         self.disk_space.release(received.manifest.applied.index);
         let (done, result) = oneshot::channel();
@@ -534,10 +538,5 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointSnapshotBuilder {
     }
 }
 
-/// Waits until SQLite has committed or rolled back the proposal, if there is one.
-async fn wait_settled(proposal: Option<oneshot::Receiver<()>>) {
-    if let Some(proposal) = proposal {
-        // The sender is dropped only together with the proposal.
-        let _ = proposal.await;
-    }
-}
+/// Most statements end within this time, which saves waking another thread.
+const PUBLISH_DELAY_MAX: Duration = Duration::from_millis(3);

@@ -10,6 +10,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Buf as _;
 
@@ -20,20 +21,20 @@ use raft_log::log::Log;
 use raft_log::log_id_of;
 use wal::Position;
 
-/// Keeps the file current. It belongs to the writer thread.
-pub(crate) struct CommitHint<'a> {
-    applied_state: &'a AppliedStateTracker,
-    log: &'a Log,
+/// Keeps the file current.
+pub(crate) struct CommitHint {
+    applied_state: Arc<AppliedStateTracker>,
+    log: Log,
     path: PathBuf,
     file: Option<File>,
     written: Option<Position>,
 }
 
-impl<'a> CommitHint<'a> {
-    pub(crate) fn new(dir: &Path, applied_state: &'a AppliedStateTracker, log: &'a Log) -> Self {
+impl CommitHint {
+    pub(crate) fn new(dir: &Path, applied_state: &Arc<AppliedStateTracker>, log: &Log) -> Self {
         Self {
-            applied_state,
-            log,
+            applied_state: Arc::clone(applied_state),
+            log: log.clone(),
             path: dir.join(FILE),
             file: None,
             written: applied_state.positions().data,

@@ -1,44 +1,70 @@
-//! The commit gate, which blocks SQLite's COMMIT until a quorum has decided the transaction.
+//! The commit gate, which proposes each commit, and tells `pages` what the quorum has decided.
 //!
 //! SQLite calls the gate from xSync on the writer thread. The gate encodes the captured pages as a
-//! delta, proposes it, and then tells SQLite to publish the transaction or to roll it back.
+//! delta, and proposes it on top of the proposals that are in flight. COMMIT then returns at once,
+//! unless the commit is exclusive, and the replies wait for its [`Promise`].
 
 use std::io;
 use std::sync::Arc;
-use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::applied_state::AppliedStateTracker;
+use crate::commit_hint::CommitHint;
 use crate::disk_space::DiskSpace;
 use crate::disk_watch::write_back_time;
 use crate::hash_chain::HashChain;
-use crate::in_flight::{Discard, InFlight, ProposalOutcome, Signal};
+use crate::in_flight::{Event, InFlight, Proposal};
+use crate::promise::{Discard, Promise, ProposalOutcome};
 use crate::proposer::{Proposer, Ticket};
 use crate::reply_cache;
 use crate::reservation::Reservation;
 use crate::settings::SettingsStore;
 use crate::snapshot::{PinnedSnapshot, SnapshotRegistry};
-use crate::split::{Split, row_units};
+use crate::split::{Split, row_units, units_per_chunk};
 use crate::stages::{Stage, Stages};
-use crate::traced::ProposalTimes;
+use crate::watches::DatabaseStats;
 use mutants::{self, Bug};
-use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate};
+use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate, PendingDecision, Wait};
 use runtime::health::Health;
 use sql::CancelToken;
 use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// The combined outcome of the proposals of one batch.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct BatchOutcome {
     /// Position of the last committed proposal.
     pub(crate) committed: Option<Position>,
     /// Why a proposal was discarded. A batch stops at its first discarded proposal.
     pub(crate) discarded: Option<Discard>,
+    /// The batch's proposal, if it is undecided.
+    pub(crate) pending: Option<Promise>,
+    /// The newest pending commit that the batch could see.
+    pub(crate) base: Option<Promise>,
+}
+
+impl BatchOutcome {
+    /// Whether the batch has neither proposed anything nor been discarded.
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.committed.is_none() && self.discarded.is_none() && self.pending.is_none()
+    }
+
+    /// Takes note of the decisions since the last call.
+    fn update(&mut self) {
+        match self.pending.as_ref().and_then(Promise::outcome) {
+            Some(ProposalOutcome::Release(position)) => self.committed = Some(position),
+            Some(ProposalOutcome::Discard(reason)) => self.discarded = Some(reason),
+            None if self.is_empty() && self.base.as_ref().is_some_and(Promise::is_discarded) => {
+                self.discarded = Some(Discard::NotCommitted(BASE_DISCARDED.to_owned()));
+            }
+            None => return,
+        }
+        self.pending = None;
+    }
 }
 
 /// Identifies the process that proposes a delta.
@@ -76,8 +102,8 @@ struct BatchState {
     cancel_token: Option<CancelToken>,
     /// When the batch started; `None` if tracing is disabled.
     started: Option<Instant>,
-    /// The outcome of the proposal that SQLite is committing or rolling back.
-    decided: Option<Decided>,
+    /// Whether the batch need not wait for the decision on its commit.
+    may_pend: bool,
     batch_outcome: BatchOutcome,
     /// Metadata for the next delta.
     metadata: Vec<u8>,
@@ -85,9 +111,6 @@ struct BatchState {
     /// Whether the database has failed or is closed.
     is_stopped: bool,
 }
-
-/// The outcome of a proposal, with its timings if it is traced.
-type Decided = (ProposalOutcome, Option<ProposalTimes>);
 
 impl GateState {
     pub(crate) fn new(
@@ -124,8 +147,18 @@ impl GateState {
         let mut state = self.state.lock();
         state.ticket = Some(ticket);
         state.started = self.stages.traced.as_ref().map(|_| Instant::now());
-        state.batch_outcome = BatchOutcome::default();
+        state.batch_outcome = BatchOutcome {
+            base: self.in_flight.newest().map(|newest| newest.promise),
+            ..BatchOutcome::default()
+        };
         state.metadata.clear();
+        state.may_pend = false;
+    }
+
+    /// Lets the commit of the open batch return before it is decided, unless it `has_settings`.
+    /// Later transactions read the settings from the committed record.
+    pub(crate) fn allow_pending(&self, has_settings: bool) {
+        self.state.lock().may_pend = !has_settings || mutants::is(Bug::SettingsChangePends);
     }
 
     /// Lets the open batch be cancelled until its first commit is proposed. SQLite commits a VACUUM
@@ -146,8 +179,8 @@ impl GateState {
 
     /// Ends the batch. SQLite must be back in autocommit mode.
     pub(crate) fn close(&self) -> BatchOutcome {
-        self.settle();
         let mut state = self.state.lock();
+        state.batch_outcome.update();
         state.ticket = None;
         state.cancel_token = None;
         std::mem::take(&mut state.batch_outcome)
@@ -160,7 +193,6 @@ impl GateState {
     pub(crate) fn stop(&self, cause: &str) {
         let mut state = self.state.lock();
         state.is_stopped = true;
-        state.decided = None;
         state.batch_outcome.discarded = Some(Discard::Unknown(cause.to_owned()));
         state.snapshot_requests.clear();
         let ticket = state.ticket.take();
@@ -168,48 +200,23 @@ impl GateState {
         if let Some(ticket) = ticket {
             ticket.waiters.report_unknown(cause);
         }
-        self.in_flight.settle();
+        self.in_flight.stop(cause);
     }
 
-    /// The start time of the batch, if its metadata marks it as traced.
-    fn traced_since(&self) -> Option<Instant> {
-        self.stages.traced.as_ref()?;
-        let state = self.state.lock();
-        state
-            .started
-            .filter(|_| reply_cache::is_traced(&state.metadata))
-    }
-
-    /// Completes the last decided proposal after SQLite has published it or rolled it back.
-    ///
-    /// The applied state advances only here, so no read is served at an index that is not visible
-    /// yet.
-    fn settle(&self) {
-        let Some((outcome, times)) = self.state.lock().decided.take() else {
-            return;
-        };
-        match outcome {
-            ProposalOutcome::Release(position) => {
-                tracing::trace!(%position, "SQLite has published the transaction");
-                self.stages.count(Stage::Applied);
-                self.applied_state.advance(|state| {
-                    state.fence = Fence::at(Some(position), Some(position));
-                });
-                self.state.lock().batch_outcome.committed = Some(position);
-                if let (Some(traced), Some(times)) = (&self.stages.traced, times) {
-                    traced.record_commit(position, times);
-                }
-            }
-            ProposalOutcome::Discard(reason) => {
-                self.state.lock().batch_outcome.discarded = Some(reason);
-            }
-        }
-        self.in_flight.settle();
+    /// The size of the next delta, in pages and in rows that take the space of as many.
+    fn units(&self, pages: usize, page_size: PageSize) -> u64 {
+        pages as u64 + row_units(self.settings.capture.pending_bytes(), page_size)
     }
 }
 
 /// The [`Gate`] of the replicated database.
-pub(crate) struct QuorumGate(pub Arc<GateState>, pub Arc<Health>, pub Arc<DiskSpace>);
+pub(crate) struct QuorumGate {
+    pub(crate) gate_state: Arc<GateState>,
+    pub(crate) health: Arc<Health>,
+    pub(crate) disk_space: Arc<DiskSpace>,
+    pub(crate) commit_hint: Arc<Mutex<CommitHint>>,
+    pub(crate) db_stats: watch::Sender<DatabaseStats>,
+}
 
 impl Gate for QuorumGate {
     fn check_space(
@@ -218,13 +225,11 @@ impl Gate for QuorumGate {
         page_count: PageCount,
         page_size: PageSize,
     ) -> Result<(), pages::SpaceError> {
-        self.0.settle();
-        let rows = row_units(self.0.settings.capture.pending_bytes(), page_size);
-        let required = Reservation::of(pages as u64 + rows, page_size);
+        let required = Reservation::of(self.gate_state.units(pages, page_size), page_size);
         let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
         let time = write_back_time(pages as u64 * u64::from(page_size.bytes()));
-        self.1.host.expect_write_back(time);
-        let ticket = self.0.state.lock().ticket.clone();
+        self.health.host.expect_write_back(time);
+        let ticket = self.gate_state.state.lock().ticket.clone();
         // Without a batch, the commit is discarded.
         ticket.map_or(Ok(()), |ticket| {
             ticket.leadership.reserve(required, database_bytes)
@@ -232,72 +237,104 @@ impl Gate for QuorumGate {
     }
 
     fn size_limit(&self) -> u64 {
-        self.2.size_limit.lock().unwrap_or(u64::MAX)
+        self.disk_space.size_limit.lock().unwrap_or(u64::MAX)
+    }
+
+    fn may_pend(&mut self, pages: usize, page_size: PageSize) -> bool {
+        let gate_state = &self.gate_state;
+        let units = gate_state.units(pages, page_size);
+        let units_max = units_per_chunk(page_size, gate_state.entry_bytes_max) / 2;
+        // Asking the voters for their disk space would delay the decided commits.
+        let required = Reservation::of(units, page_size);
+        let has_space = |ticket: &Ticket| ticket.leadership.has_ample_space(required);
+        let state = gate_state.state.lock();
+        state.may_pend
+            && (units <= units_max as u64 || mutants::is(Bug::LargeCommitPends))
+            && state.ticket.as_ref().is_some_and(has_space)
     }
 
     fn commit(&mut self, transaction: &Captured<'_>) -> CommitDecision {
-        let gate_state = &self.0;
-        gate_state.settle();
+        let gate_state = &self.gate_state;
         gate_state.stages.count(Stage::Executed);
-        let (sequence, ticket) = {
-            let mut state = gate_state.state.lock();
-            state.sequence += 1;
-            let may_commit = |token: &CancelToken| token.is_uncancellable() || token.begin_commit();
-            let is_wanted = state.cancel_token.as_ref().is_none_or(may_commit);
-            (state.sequence, state.ticket.clone().filter(|_| is_wanted))
-        };
-        let Some(ticket) = ticket else {
-            let reason = Discard::NotCommitted("no batch is open, or it was cancelled".to_owned());
-            gate_state.state.lock().batch_outcome.discarded = Some(reason);
-            return CommitDecision::Discard;
-        };
-        let traced = gate_state
-            .traced_since()
-            .map(|started| (started, Instant::now()));
-        let signals = gate_state.in_flight.register(sequence, ticket.leader);
-        let outcome = gate_state.propose(transaction, sequence, ticket, &signals);
-        let times = traced.map(|(started, executed)| ProposalTimes {
-            started,
-            executed,
-            decided: Instant::now(),
-        });
-        let verdict = match outcome {
-            ProposalOutcome::Release(_) => CommitDecision::Release,
-            ProposalOutcome::Discard(_) if mutants::is(Bug::RejectedPublished) => {
-                CommitDecision::Release
+        gate_state.propose(transaction).unwrap_or_else(|reason| {
+            let batch_outcome = &mut gate_state.state.lock().batch_outcome;
+            batch_outcome.discarded = Some(Discard::NotCommitted(reason));
+            CommitDecision::Discard
+        })
+    }
+
+    fn next_decision(
+        &mut self,
+        wait: Wait,
+        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, pages::Error>,
+    ) -> Option<PendingDecision> {
+        match self.gate_state.next_decision(wait, snapshot) {
+            Some(_) if mutants::is(Bug::RejectedPublished) => Some(PendingDecision::Release),
+            decision => decision,
+        }
+    }
+
+    /// The applied state advances only here, so no read is served at an index that is not visible
+    /// yet.
+    fn published(&mut self) {
+        let gate_state = &self.gate_state;
+        gate_state.in_flight.pop_published(|proposal, position| {
+            tracing::trace!(%position, "published a commit");
+            // A reply can leave before the writer thread has finished its job, and updated these.
+            if !proposal.is_exclusive {
+                self.db_stats
+                    .send_modify(|stats| stats.advance(&proposal.header, position));
             }
-            ProposalOutcome::Discard(_) => CommitDecision::Discard,
-        };
-        gate_state.state.lock().decided = Some((outcome, times));
-        verdict
+            gate_state
+                .stages
+                .record_commit(position, proposal.since, proposal.traced_since);
+            gate_state.applied_state.advance(|state| {
+                state.fence = Fence::at(Some(position), Some(position));
+            });
+        });
+        self.commit_hint.lock().update();
     }
 
     fn fail(&mut self, cause: &str) {
-        self.1.fail(cause.to_owned());
-        self.0.stop(cause);
+        self.health.fail(cause.to_owned());
+        self.gate_state.stop(cause);
     }
 }
 
 impl GateState {
-    /// Proposes the transaction, in chunks if it is large, and blocks until its outcome is known.
-    fn propose(
-        &self,
-        transaction: &Captured<'_>,
-        sequence: u64,
-        ticket: Ticket,
-        signals: &Receiver<Signal>,
-    ) -> ProposalOutcome {
-        let base = self.applied_state.state().fence.last_data;
-        if let Err(error) = self.hash_chain.check_own(base, transaction.hash_before()) {
-            return ProposalOutcome::Discard(Discard::NotCommitted(error.to_string()));
-        }
-        // Snapshot requests made before the proposal was registered could not wake this thread.
-        self.serve_snapshot_requests(|| transaction.snapshot());
-        let metadata = std::mem::take(&mut self.state.lock().metadata);
+    /// Proposes the transaction, in chunks if it is large, and waits for the decision if its commit
+    /// is exclusive. The error says why it was not proposed.
+    fn propose(&self, transaction: &Captured<'_>) -> Result<CommitDecision, String> {
+        let (sequence, ticket) = self.admit()?;
+        let base = self.base(&ticket)?;
+        let checked = self.hash_chain.check_own(base, transaction.hash_before());
+        checked.map_err(|error| error.to_string())?;
+        let mut state = self.state.lock();
+        let metadata = std::mem::take(&mut state.metadata);
+        let traced_since = state.started.filter(|_| reply_cache::is_traced(&metadata));
+        drop(state);
+        let keys = reply_cache::key_ids(&metadata);
         let header = self.header(transaction, sequence, base);
         let rows = self.settings.capture.take();
         let split = Split::new(transaction, header, metadata, rows, self.entry_bytes_max);
-        if split.of == 1 {
+        let promise = Promise::default();
+        let proposal = Proposal {
+            header,
+            leader: ticket.leader,
+            since: Instant::now(),
+            traced_since,
+            is_exclusive: !transaction.may_pend(),
+            is_chunked: split.of > 1,
+            promise: promise.clone(),
+        };
+        if !self.in_flight.push(proposal, keys) {
+            return Err(BASE_DISCARDED.to_owned());
+        }
+        self.state.lock().batch_outcome.pending = Some(promise);
+        let mut decision = None;
+        if split.of > 1 {
+            decision = self.propose_chunks(transaction, &split, ticket);
+        } else {
             match split.encode_whole(transaction) {
                 Ok(chunk) => {
                     self.stages.count(Stage::Appended);
@@ -305,35 +342,76 @@ impl GateState {
                 }
                 Err(error) => self.discard_unreadable(sequence, &error),
             }
-        } else if let Some(outcome) = self.propose_chunks(transaction, &split, ticket, signals) {
-            return outcome;
+        }
+        if transaction.may_pend() {
+            return Ok(CommitDecision::Pending);
         }
         tracing::trace!(sequence, "waiting for the quorum");
-        let proposed = Instant::now();
+        let wait = || self.next_decision(Wait::FOR_ALL, &|| transaction.snapshot());
+        Ok(match decision.or_else(wait) {
+            Some(PendingDecision::Release) => CommitDecision::Release,
+            Some(PendingDecision::Discard { .. }) | None => CommitDecision::Discard,
+        })
+    }
+
+    /// Returns the sequence number and the ticket for the next commit of the open batch.
+    fn admit(&self) -> Result<(u64, Ticket), &'static str> {
+        let mut state = self.state.lock();
+        state.sequence += 1;
+        state.batch_outcome.update();
+        // The batch may have run again since, but some of its replies are from before.
+        if state
+            .batch_outcome
+            .base
+            .as_ref()
+            .is_some_and(Promise::is_discarded)
+        {
+            return Err(BASE_DISCARDED);
+        }
+        let may_commit = |token: &CancelToken| token.is_uncancellable() || token.begin_commit();
+        let is_wanted = state.cancel_token.as_ref().is_none_or(may_commit);
+        let ticket = state.ticket.clone().filter(|_| is_wanted);
+        Ok((
+            state.sequence,
+            ticket.ok_or("no batch is open, or it was cancelled")?,
+        ))
+    }
+
+    /// The position of the last commit, whether it is pending or applied. Fails if Raft does not
+    /// append the pending one, so that nothing is proposed on top of it.
+    fn base(&self, ticket: &Ticket) -> Result<Option<Position>, &'static str> {
+        let applied = self.applied_state.positions();
+        let Some(newest) = self.in_flight.newest() else {
+            return Ok(applied.data);
+        };
+        let position = self
+            .proposer
+            .locate(&newest.header, applied.index(), ticket);
+        position.map(Some).ok_or(BASE_DISCARDED)
+    }
+
+    /// Waits for a decision, and serves snapshot requests meanwhile.
+    fn next_decision(
+        &self,
+        wait: Wait,
+        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, pages::Error>,
+    ) -> Option<PendingDecision> {
         loop {
-            match signals
-                .recv()
-                .expect("the proposal stays registered until it is settled")
-            {
-                Signal::Decided(outcome) => {
-                    let waited = proposed.elapsed().as_secs_f64();
-                    self.stages.commit_seconds.observe(waited);
-                    return outcome;
-                }
-                Signal::Wake => self.serve_snapshot_requests(|| transaction.snapshot()),
+            match self.in_flight.next_event(wait)? {
+                Event::Decided(decision) => return Some(decision),
+                Event::Interrupted => self.serve_snapshot_requests(snapshot),
             }
         }
     }
 
-    /// Proposes the chunks as fast as the proposer accepts them. Returns the outcome if it is
-    /// decided before the last chunk is sent.
+    /// Proposes the chunks as fast as the proposer accepts them. Returns the decision if it comes
+    /// before the last chunk is sent.
     fn propose_chunks(
         &self,
         transaction: &Captured<'_>,
         split: &Split<'_>,
         ticket: Ticket,
-        signals: &Receiver<Signal>,
-    ) -> Option<ProposalOutcome> {
+    ) -> Option<PendingDecision> {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
         // A load must also succeed on a follower that cannot read its old pages.
@@ -350,11 +428,11 @@ impl GateState {
                     }
                 };
                 self.stages.count(Stage::Appended);
-                match self.send_chunk(chunk, &chunks, transaction, signals) {
+                match self.send_chunk(chunk, &chunks, transaction) {
                     ChunkSend::Sent => {}
                     // The proposer has stopped and has already decided the outcome.
                     ChunkSend::Closed => break,
-                    ChunkSend::Decided(outcome) => return Some(outcome),
+                    ChunkSend::Decided(decision) => return Some(decision),
                 }
             }
             None
@@ -363,20 +441,16 @@ impl GateState {
 
     fn discard_unreadable(&self, sequence: u64, error: &io::Error) {
         let reason = format!("failed to read the captured transaction: {error}");
-        drop(
-            self.in_flight
-                .discard(sequence, Discard::NotCommitted(reason)),
-        );
+        self.in_flight.discard(sequence, reason);
     }
 
-    /// Sends a chunk once the proposer has capacity, handling signals while it waits. Capacity may
+    /// Sends a chunk once the proposer has capacity, handling events while it waits. Capacity may
     /// depend on a snapshot being sent first, or may never come because the proposal is decided.
     fn send_chunk(
         &self,
         mut chunk: Bytes,
         chunks: &mpsc::Sender<Bytes>,
         transaction: &Captured<'_>,
-        signals: &Receiver<Signal>,
     ) -> ChunkSend {
         loop {
             chunk = match chunks.try_send(chunk) {
@@ -384,10 +458,11 @@ impl GateState {
                 Err(TrySendError::Closed(_)) => return ChunkSend::Closed,
                 Err(TrySendError::Full(chunk)) => chunk,
             };
-            match signals.recv_timeout(SEND_POLL_INTERVAL) {
-                Ok(Signal::Decided(outcome)) => return ChunkSend::Decided(outcome),
-                Ok(Signal::Wake) => self.serve_snapshot_requests(|| transaction.snapshot()),
-                Err(_) => {}
+            let wait = Wait::for_all_until(Instant::now() + SEND_POLL_INTERVAL);
+            match self.in_flight.next_event(wait) {
+                Some(Event::Decided(decision)) => return ChunkSend::Decided(decision),
+                Some(Event::Interrupted) => self.serve_snapshot_requests(|| transaction.snapshot()),
+                None => {}
             }
         }
     }
@@ -457,8 +532,9 @@ impl GateState {
 enum ChunkSend {
     Closed,
     Sent,
-    Decided(ProposalOutcome),
+    Decided(PendingDecision),
 }
 
+const BASE_DISCARDED: &str = "the commit on which it has run was discarded";
 /// Poll interval while the proposer has no capacity. A chunk takes a few milliseconds anyway.
 const SEND_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,264 +1,424 @@
-//! The in-flight proposal: a batch that has been executed and proposed, and is blocked in xSync
-//! until its outcome is known.
+//! The queue of in-flight proposals: commits that this node has executed and proposed, and has
+//! neither published nor dropped. Each was executed on top of the one before it.
 //!
 //! ```text
-//!   register --> Waiting --release--> Released --settled--> gone   (SQLite has published it)
-//!                   |
-//!                   +-----discard---> Discarded --settled--> gone  (SQLite has rolled back)
+//!   push --> undecided --release--> released ---the writer publishes it--> gone
+//!               |
+//!               +--discard, with all later ones--> discarded --the writer drops them--> gone
 //! ```
 //!
-//! The proposal is released when its last chunk is applied. It is discarded by a data entry from
+//! A proposal is released when its last chunk is applied. It is discarded by a data entry from
 //! another leader, any entry of a later leader, a snapshot installation, a rejected append, or
 //! shutdown.
 //!
 //! There is no timeout. While this node may still be the leader of that term the entry may still
-//! commit, so SQLite must neither publish the transaction nor roll it back.
+//! commit, so the writer must neither publish the transaction nor drop it.
 
-use std::sync::mpsc;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Instant;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
+use crate::promise::{Discard, Promise, ProposalOutcome};
+use mutants::Bug;
+use pages::{PendingDecision, Wait};
 use raft_log::LeaderId;
-use wal::Position;
-
-/// Why a proposal was discarded. Each variant carries the reason for logs and clients.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Discard {
-    /// Definitely not committed: the last chunk was never appended, or the fence rejected it.
-    NotCommitted(String),
-    /// Another leader may still commit the transaction.
-    Unknown(String),
-}
-
-/// The outcome of a proposal.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum ProposalOutcome {
-    /// Committed by the quorum at this position.
-    Release(Position),
-    /// Abandoned; SQLite must roll back.
-    Discard(Discard),
-}
-
-/// A message to the writer thread while it is blocked in xSync.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Signal {
-    /// The outcome of the proposal is known.
-    Decided(ProposalOutcome),
-    /// Wakes the thread to serve snapshot requests or to send its next chunk.
-    ///
-    /// A snapshot request cannot wait for the outcome, because the quorum may depend on the
-    /// follower that needs the snapshot.
-    Wake,
-}
+use runtime::counters::{Counters, NodeCounter};
+use wal::{DeltaHeader, Position};
 
 /// How far a chunked proposal has come.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ChunkedPhase {
     /// No node shows the transaction yet.
     Undecided,
-    /// SQLite is ending the transaction. Only this node's readers may already see it.
+    /// The writer is publishing or dropping it. Only this node's readers may already see it.
     Decided,
 }
 
-/// The slot for this node's in-flight proposal. There is at most one at a time.
-#[derive(Default)]
+/// A commit that this node has proposed.
+#[derive(Clone)]
+pub(crate) struct Proposal {
+    /// The header for the whole transaction.
+    pub(crate) header: DeltaHeader,
+    pub(crate) leader: LeaderId,
+    pub(crate) since: Instant,
+    /// When its batch started, if the batch is traced.
+    pub(crate) traced_since: Option<Instant>,
+    pub(crate) is_exclusive: bool,
+    pub(crate) is_chunked: bool,
+    pub(crate) promise: Promise,
+}
+
+/// What ends a wait of the writer thread.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Event {
+    /// Proposals have been decided. A released one stays queued until [`InFlight::pop_published`].
+    Decided(PendingDecision),
+    /// The thread should serve snapshot requests or send its next chunk.
+    ///
+    /// A snapshot request cannot wait for a decision, because the quorum may depend on the follower
+    /// that needs the snapshot.
+    Interrupted,
+}
+
+/// This node's in-flight proposals, oldest first. Only the gate adds and removes them.
 pub struct InFlight {
-    current: Mutex<Option<Proposal>>,
+    state: Mutex<State>,
+    changed: Condvar,
+    /// Tells the writer thread of a decision while it does not wait for one.
+    notify_writer: Box<dyn Fn() + Send + Sync>,
+    counters: Arc<Counters<NodeCounter>>,
 }
 
-struct Proposal {
-    sequence: u64,
-    leader: LeaderId,
-    signals: mpsc::Sender<Signal>,
-    decided: bool,
-    is_chunked: bool,
-    settled: Vec<oneshot::Sender<()>>,
+#[derive(Default)]
+struct State {
+    entries: VecDeque<Entry>,
+    is_writer_waiting: bool,
+    is_interrupted: bool,
 }
 
-impl InFlight {
-    /// Registers a proposal and returns the channel on which its outcome arrives.
-    pub fn register(&self, sequence: u64, leader: LeaderId) -> mpsc::Receiver<Signal> {
-        let (signals, receiver) = mpsc::channel();
-        let proposal = Proposal {
-            sequence,
-            leader,
-            signals,
-            decided: false,
-            is_chunked: false,
-            settled: Vec::new(),
-        };
-        let previous = self.current.lock().replace(proposal);
-        assert!(
-            previous.is_none(),
-            "only one proposal is in flight at a time"
-        );
-        receiver
+struct Entry {
+    proposal: Proposal,
+    /// The idempotency keys that the commit will add to the reply cache, in ascending order.
+    keys: Vec<u128>,
+    /// Whether another proposal was in flight when this one was made.
+    is_pipelined: bool,
+    outcome: Option<ProposalOutcome>,
+    /// Tells the state machine to continue after a release.
+    published: Option<oneshot::Sender<()>>,
+}
+
+impl Entry {
+    const fn is_discarded(&self) -> bool {
+        matches!(self.outcome, Some(ProposalOutcome::Discard(_)))
     }
 
-    /// Records that the proposal has several chunks. Must precede the first of them.
-    pub(crate) fn mark_chunked(&self) {
-        if let Some(proposal) = self.current.lock().as_mut() {
-            proposal.is_chunked = true;
+    /// Tells those who wait for the proposal, once it has left the queue.
+    fn resolve(self, outcome: &ProposalOutcome) {
+        self.proposal.promise.resolve(outcome);
+    }
+}
+
+/// The side of Raft, and of everything else that runs beside the writer thread.
+impl InFlight {
+    pub(crate) fn new(
+        counters: &Arc<Counters<NodeCounter>>,
+        notify_writer: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            notify_writer: Box::new(notify_writer),
+            counters: Arc::clone(counters),
         }
+    }
+
+    /// Whether any proposal is in flight.
+    pub fn is_active(&self) -> bool {
+        !self.state.lock().entries.is_empty()
+    }
+
+    /// When the oldest proposal was made.
+    pub(crate) fn oldest_since(&self) -> Option<Instant> {
+        Some(self.state.lock().entries.front()?.proposal.since)
     }
 
     /// The phase of the chunked proposal that `leader` has in flight, if it has one.
     pub fn chunked_phase(&self, leader: LeaderId) -> Option<ChunkedPhase> {
-        let current = self.current.lock();
-        let proposal = current
-            .as_ref()
-            .filter(|proposal| proposal.is_chunked && proposal.leader == leader)?;
-        Some(if proposal.decided {
-            ChunkedPhase::Decided
-        } else {
-            ChunkedPhase::Undecided
+        let state = self.state.lock();
+        let is_it = |entry: &&Entry| entry.proposal.is_chunked && entry.proposal.leader == leader;
+        Some(match state.entries.front().filter(is_it)?.outcome {
+            Some(_) => ChunkedPhase::Decided,
+            None => ChunkedPhase::Undecided,
         })
-    }
-
-    /// Sends [`Signal::Wake`] to the writer thread if a proposal is in flight.
-    pub(crate) fn wake(&self) {
-        if let Some(proposal) = self.current.lock().as_ref() {
-            // The gate keeps the receiver until the proposal is settled.
-            let _ = proposal.signals.send(Signal::Wake);
-        }
-    }
-
-    /// Whether a proposal is in flight.
-    pub fn is_active(&self) -> bool {
-        self.current.lock().is_some()
     }
 
     /// Whether the proposal with this sequence number is in flight and undecided.
     pub(crate) fn is_waiting(&self, sequence: u64) -> bool {
-        self.current
-            .lock()
-            .as_ref()
-            .is_some_and(|proposal| proposal.sequence == sequence && !proposal.decided)
+        let is_it = |entry: &Entry| entry.proposal.header.sequence == sequence;
+        let state = self.state.lock();
+        let mut entries = state.entries.iter();
+        entries.any(|entry| is_it(entry) && entry.outcome.is_none())
     }
 
-    /// Releases the proposal. The receiver resolves when SQLite has published the pages. Returns
-    /// `None` if the proposal is already decided or gone.
-    pub fn release(&self, sequence: u64, position: Position) -> Option<oneshot::Receiver<()>> {
-        self.decide(ProposalOutcome::Release(position), |proposal| {
-            proposal.sequence == sequence && !proposal.decided
-        })
+    /// Releases the oldest proposal. The receiver resolves when it has left the queue. Returns
+    /// `None` if it is already decided, or has another sequence number.
+    pub(crate) fn release(&self, sequence: u64, at: Position) -> Option<oneshot::Receiver<()>> {
+        let mut state = self.state.lock();
+        let oldest = state.entries.front_mut()?;
+        if oldest.proposal.header.sequence != sequence || oldest.outcome.is_some() {
+            return None;
+        }
+        let (published, wait) = oneshot::channel();
+        oldest.outcome = Some(ProposalOutcome::Release(at));
+        oldest.published = Some(published);
+        self.announce(state);
+        Some(wait)
     }
 
-    /// Discards the proposal with this sequence number, if it is undecided.
-    pub fn discard(&self, sequence: u64, reason: Discard) -> Option<oneshot::Receiver<()>> {
-        self.decide(ProposalOutcome::Discard(reason), |proposal| {
-            proposal.sequence == sequence && !proposal.decided
-        })
+    /// Discards the proposal with this sequence number if it is undecided, and all later ones.
+    pub(crate) fn discard(&self, sequence: u64, reason: String) {
+        let is_it = |proposal: &Proposal| proposal.header.sequence == sequence;
+        self.discard_from(is_it, || Discard::NotCommitted(reason));
     }
 
-    /// Discards the current proposal if it is undecided. If it is already decided, the receiver
-    /// still resolves when it has settled.
-    pub fn discard_any(&self, reason: &str) -> Option<oneshot::Receiver<()>> {
-        self.decide(
-            ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
-            |_| true,
-        )
+    /// Discards all undecided proposals. Their outcome is unknown.
+    pub fn discard_all(&self, reason: &str) {
+        self.discard_from(|_| true, || Discard::Unknown(reason.to_owned()));
     }
 
-    /// Discards the current proposal if `leader` was elected later, which may be in the same term.
-    pub(crate) fn discard_before(
-        &self,
-        leader: LeaderId,
-        reason: &str,
-    ) -> Option<oneshot::Receiver<()>> {
-        self.decide(
-            ProposalOutcome::Discard(Discard::Unknown(reason.to_owned())),
-            |proposal| proposal.leader < leader,
-        )
+    /// Discards the proposals if `leader` was elected later, which may be in the same term.
+    pub(crate) fn discard_before(&self, leader: LeaderId, reason: &str) {
+        let is_earlier = |proposal: &Proposal| proposal.leader < leader;
+        self.discard_from(is_earlier, || Discard::Unknown(reason.to_owned()));
     }
 
-    /// Clears the slot. Called by the writer thread once SQLite is back in autocommit mode.
-    pub(crate) fn settle(&self) {
-        if let Some(proposal) = self.current.lock().take() {
-            for waiter in proposal.settled {
-                // The waiter may have been dropped.
-                let _ = waiter.send(());
+    fn discard_from(&self, is_first: impl Fn(&Proposal) -> bool, why: impl FnOnce() -> Discard) {
+        let mut state = self.state.lock();
+        let is_first = |entry: &Entry| entry.outcome.is_none() && is_first(&entry.proposal);
+        let Some(first) = state.entries.iter().position(is_first) else {
+            return;
+        };
+        let outcome = ProposalOutcome::Discard(why());
+        for entry in state.entries.range_mut(first..) {
+            entry.outcome.get_or_insert_with(|| outcome.clone());
+            if mutants::is(Bug::SuccessorsKept) {
+                break;
+            }
+        }
+        self.announce(state);
+    }
+
+    fn announce(&self, state: MutexGuard<'_, State>) {
+        let is_writer_waiting = state.is_writer_waiting;
+        drop(state);
+        if is_writer_waiting {
+            self.changed.notify_one();
+        } else {
+            (self.notify_writer)();
+        }
+    }
+
+    /// Ends the writer thread's current or next wait with [`Event::Interrupted`].
+    pub(crate) fn interrupt(&self) {
+        self.state.lock().is_interrupted = true;
+        self.changed.notify_one();
+    }
+}
+
+/// The writer thread's side.
+impl InFlight {
+    /// Adds a proposal, and returns `false` instead if its predecessor has been discarded.
+    pub(crate) fn push(&self, proposal: Proposal, keys: Vec<u128>) -> bool {
+        let mut state = self.state.lock();
+        if state.entries.back().is_some_and(Entry::is_discarded) {
+            return false;
+        }
+        let is_pipelined = !state.entries.is_empty();
+        self.counters
+            .add(NodeCounter::CommitsPipelined, is_pipelined.into());
+        state.entries.push_back(Entry {
+            proposal,
+            keys,
+            is_pipelined,
+            outcome: None,
+            published: None,
+        });
+        true
+    }
+
+    /// The proposal on top of which the next transaction runs.
+    pub(crate) fn newest(&self) -> Option<Proposal> {
+        Some(self.state.lock().entries.back()?.proposal.clone())
+    }
+
+    /// Whether any proposal has one of these idempotency keys.
+    pub(crate) fn has_key(&self, keys: impl IntoIterator<Item = u128>) -> bool {
+        let state = self.state.lock();
+        let is_pending = |key| {
+            let mut entries = state.entries.iter();
+            entries.any(|entry| entry.keys.binary_search(&key).is_ok())
+        };
+        !state.entries.is_empty()
+            && keys.into_iter().any(is_pending)
+            && !mutants::is(Bug::PendingKeyIgnored)
+    }
+
+    /// Returns the next event, or `None` if there is no decision and `wait` is over. Discarded
+    /// proposals leave the queue here.
+    pub(crate) fn next_event(&self, wait: Wait) -> Option<Event> {
+        let mut state = self.state.lock();
+        loop {
+            if let Some(ProposalOutcome::Release(_)) = state.entries.front()?.outcome {
+                return Some(Event::Decided(PendingDecision::Release));
+            }
+            if let Some(kept) = state.entries.iter().position(Entry::is_discarded) {
+                let dropped = state.entries.split_off(kept);
+                drop(state);
+                self.drop_entries(dropped);
+                return Some(Event::Decided(PendingDecision::Discard { kept }));
+            }
+            if state.entries.len() <= wait.pending_max
+                || wait.deadline.is_some_and(|at| at <= Instant::now())
+            {
+                return None;
+            }
+            if std::mem::take(&mut state.is_interrupted) {
+                return Some(Event::Interrupted);
+            }
+            state.is_writer_waiting = true;
+            if let Some(deadline) = wait.deadline {
+                self.changed.wait_until(&mut state, deadline);
+            } else {
+                self.changed.wait(&mut state);
+            }
+            state.is_writer_waiting = false;
+        }
+    }
+
+    fn drop_entries(&self, dropped: VecDeque<Entry>) {
+        // The others never entered the log, and their requests simply run again.
+        if let Some(ProposalOutcome::Discard(Discard::Unknown(_))) = dropped[0].outcome {
+            let counters = &self.counters;
+            counters.count(NodeCounter::QueuesDropped);
+            counters.add(
+                NodeCounter::QueuesPartlyDropped,
+                dropped[0].is_pipelined.into(),
+            );
+            counters.add(NodeCounter::CommitsDropped, dropped.len() as u64);
+        }
+        for mut entry in dropped {
+            if let Some(outcome) = entry.outcome.take() {
+                entry.resolve(&outcome);
             }
         }
     }
 
-    fn decide(
-        &self,
-        outcome: ProposalOutcome,
-        applies: impl FnOnce(&Proposal) -> bool,
-    ) -> Option<oneshot::Receiver<()>> {
-        let mut current = self.current.lock();
-        let proposal = current.as_mut().filter(|proposal| applies(proposal))?;
-        let (settled, wait) = oneshot::channel();
-        proposal.settled.push(settled);
-        if !proposal.decided {
-            proposal.decided = true;
-            // The gate keeps the receiver until the proposal is settled.
-            let _ = proposal.signals.send(Signal::Decided(outcome));
+    /// Removes the released proposal, whose pages readers can now see. `apply` runs before any
+    /// other thread learns of that.
+    pub(crate) fn pop_published(&self, apply: impl FnOnce(&Proposal, Position)) {
+        let state = self.state.lock();
+        let Some(Entry {
+            proposal,
+            outcome: Some(ProposalOutcome::Release(position)),
+            ..
+        }) = state.entries.front()
+        else {
+            return;
+        };
+        let (proposal, position) = (proposal.clone(), *position);
+        drop(state);
+        apply(&proposal, position);
+        let entry = self.state.lock().entries.pop_front();
+        if let Some(published) = entry.and_then(|entry| entry.published) {
+            // The state machine may have stopped.
+            let _ = published.send(());
         }
-        Some(wait)
+        proposal
+            .promise
+            .resolve(&ProposalOutcome::Release(position));
+    }
+
+    /// Empties the queue of a database that has failed or is closed.
+    pub(crate) fn stop(&self, cause: &str) {
+        let entries = std::mem::take(&mut self.state.lock().entries);
+        let outcome = ProposalOutcome::Discard(Discard::Unknown(cause.to_owned()));
+        for entry in entries {
+            entry.resolve(&outcome);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::sync::oneshot::error::TryRecvError;
+    use wal::{Chunk, ClusterId, CommitTime, DatabaseHash, PageCount, PageSize};
 
     const POSITION: Position = Position {
         term: 3,
         node: 1,
         index: 9,
     };
+    const RELEASE: Option<Event> = Some(Event::Decided(PendingDecision::Release));
 
     fn leader(term: u64, node_id: u64) -> LeaderId {
         LeaderId { term, node_id }
     }
 
-    #[test]
-    fn release_succeeds_once_and_waits_for_settle() {
-        let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, leader(3, 1));
-        assert!(
-            in_flight.release(4, POSITION).is_none(),
-            "the sequence number does not match"
-        );
-        let mut settled = in_flight.release(5, POSITION).unwrap();
-        assert_eq!(
-            outcome.try_recv(),
-            Ok(Signal::Decided(ProposalOutcome::Release(POSITION)))
-        );
-        assert!(in_flight.release(5, POSITION).is_none());
-        assert!(settled.try_recv().is_err());
-        in_flight.settle();
-        assert_eq!(settled.try_recv(), Ok(()));
+    fn proposal(sequence: u64) -> Proposal {
+        let header = DeltaHeader {
+            cluster: ClusterId(1),
+            origin: 1,
+            epoch: 1,
+            sequence,
+            base: None,
+            page_size: PageSize::DEFAULT,
+            page_count: PageCount(1),
+            hash_before: DatabaseHash::default(),
+            hash_after: DatabaseHash::default(),
+            chunk: Chunk::WHOLE,
+            time: CommitTime::default(),
+        };
+        Proposal {
+            header,
+            leader: leader(3, 1),
+            since: Instant::now(),
+            traced_since: None,
+            is_exclusive: false,
+            is_chunked: false,
+            promise: Promise::default(),
+        }
+    }
+
+    /// A queue with the sequence numbers 0 to 2, and their promises.
+    fn queue() -> (InFlight, [Promise; 3]) {
+        let in_flight = InFlight::new(&Arc::default(), || {});
+        let promises = [0, 1, 2].map(|sequence| {
+            assert!(in_flight.push(proposal(sequence), Vec::new()));
+            in_flight.newest().unwrap().promise
+        });
+        (in_flight, promises)
     }
 
     #[test]
-    fn only_later_leader_discards_proposal() {
-        let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, leader(3, 1));
-        assert!(in_flight.discard_before(leader(3, 1), "same").is_none());
-        assert!(in_flight.discard_before(leader(2, 9), "earlier").is_none());
-        assert!(outcome.try_recv().is_err());
-        assert!(in_flight.discard_before(leader(3, 2), "later").is_some());
+    fn release_takes_effect_when_published() {
+        let (in_flight, [first, ..]) = queue();
+        assert!(in_flight.release(1, POSITION).is_none());
+        let mut published = in_flight.release(0, POSITION).unwrap();
+        assert!(in_flight.release(0, POSITION).is_none());
+        in_flight.discard_all("a decision is final");
+        assert_eq!(in_flight.next_event(Wait::NEVER), RELEASE);
+        in_flight.pop_published(|_, _| {
+            assert_eq!(published.try_recv(), Err(TryRecvError::Empty));
+            assert_eq!(first.outcome(), None);
+        });
+        assert_eq!(published.try_recv(), Ok(()));
+        assert_eq!(first.outcome(), Some(ProposalOutcome::Release(POSITION)));
+    }
+
+    #[test]
+    fn only_later_leader_discards_proposals() {
+        let (in_flight, promises) = queue();
+        in_flight.discard_before(leader(3, 1), "same");
+        in_flight.discard_before(leader(2, 9), "earlier");
+        assert_eq!(in_flight.next_event(Wait::NEVER), None);
+        in_flight.discard_before(leader(3, 2), "later");
+        in_flight.next_event(Wait::NEVER);
         let expected = ProposalOutcome::Discard(Discard::Unknown("later".to_owned()));
-        assert_eq!(outcome.try_recv(), Ok(Signal::Decided(expected)));
+        assert_eq!(promises[0].outcome(), Some(expected));
     }
 
     #[test]
-    fn decided_outcome_is_final() {
-        let in_flight = InFlight::default();
-        let outcome = in_flight.register(5, leader(3, 1));
-        assert!(in_flight.release(5, POSITION).is_some());
-        assert!(
-            in_flight.discard_any("snapshot").is_some(),
-            "the caller still waits for the proposal to settle"
-        );
-        let signals: Vec<_> = outcome.try_iter().collect();
-        assert_eq!(
-            signals,
-            [Signal::Decided(ProposalOutcome::Release(POSITION))]
-        );
+    fn discard_drops_all_later_proposals() {
+        let (in_flight, promises) = queue();
+        in_flight.discard(1, "rejected".to_owned());
+        assert!(!in_flight.push(proposal(3), Vec::new()));
+        let dropped = Event::Decided(PendingDecision::Discard { kept: 1 });
+        assert_eq!(in_flight.next_event(Wait::NEVER), Some(dropped));
+        assert_eq!(promises.map(|it| it.is_discarded()), [false, true, true]);
+        assert!(in_flight.is_waiting(0));
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! `write` queues a write and adds it to a batch, and `writer_thread` executes the batch. `gate`
 //! captures the changed pages in xSync and passes them to `proposer`. Once the entry is committed,
-//! `apply` releases the transaction on the leader and has `writer_thread` inject it on followers.
+//! `apply` has `writer_thread` publish the transaction on the leader, and inject it on followers.
 //!
 //! | Modules | Responsibility |
 //! |---|---|
@@ -13,7 +13,7 @@
 //! | `fairness` | sharing the writer and the read connections between clients |
 //! | `hold_timer` | how long a transaction may keep other writers waiting |
 //! | `writer_thread`, `watches` | all database writes, including checkpoints |
-//! | `gate`, `in_flight`, `proposer` | proposing a batch and waiting for its outcome |
+//! | `gate`, `proposer`, `in_flight`, `promise` | proposing commits, and their outcomes |
 //! | `apply`, `applied_state`, `chunks` | applying committed entries |
 //! | `split` | dividing a commit into deltas |
 //! | `hash_chain`, `rebuild` | detecting divergence; rebuilding a node from its peers |
@@ -58,6 +58,7 @@ pub mod member_list;
 pub mod members;
 pub mod open;
 mod page_history;
+mod promise;
 pub mod proposer;
 mod purge_requests;
 pub mod rebuild;

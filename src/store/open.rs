@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 
 use crate::applied_state::AppliedStateTracker;
+use crate::commit_hint::CommitHint;
 use crate::disk_space::DiskSpace;
 use crate::gate::{GateState, Origin};
 use crate::hash_chain::HashChain;
@@ -21,7 +22,7 @@ use crate::traced::TracedBatches;
 use crate::transactions::Transactions;
 use crate::watches::{DurableCheckpoint, WatchSenders, Watches};
 use crate::writer_thread::setup::WriterSetup;
-use crate::writer_thread::{Job, WriterHandle};
+use crate::writer_thread::{Job, JobChannel, WriterHandle};
 use pages::{ConnectionRole, DatabaseOptions, StartLock, Tenant, heap_bytes_max};
 use raft_log::log::Log;
 use runtime::blocking::blocking;
@@ -53,7 +54,7 @@ pub struct Store {
     pub writer_thread: Arc<WriterHandle>,
     /// What the writer thread publishes.
     pub watches: Watches,
-    /// The proposal that waits at the gate.
+    /// The commits that this node has proposed, and that wait for their quorum.
     pub in_flight: Arc<InFlight>,
     /// How far the log is applied.
     pub applied_state: Arc<AppliedStateTracker>,
@@ -126,13 +127,15 @@ impl Store {
         let clock = Arc::clone(&from.settings.clock);
         let applied_state = AppliedStateTracker::new(from.fence, from.membership.clone(), clock);
         let applied_state = Arc::new(applied_state);
-        let in_flight = Arc::<InFlight>::default();
+        let jobs = JobChannel::new();
+        let in_flight = Arc::new(InFlight::new(&env.counters, jobs.notifier()));
         let pinned_snapshots = Arc::<SnapshotRegistry>::default();
         let gate_state = GateState::new(
             origin,
             Arc::clone(&applied_state),
             Proposer::new(
                 env.tasks.clone(),
+                from.log.clone(),
                 Arc::clone(&in_flight),
                 Arc::clone(&stages),
             ),
@@ -157,7 +160,9 @@ impl Store {
             membership: from.membership.clone(),
         });
         let (watch_senders, watches) = WatchSenders::new(recorded);
+        let commit_hint = CommitHint::new(&env.options.data_dir, &applied_state, &from.log);
         let setup = WriterSetup {
+            commit_hint: Arc::new(commit_hint.into()),
             gate_state,
             watch_senders,
             log: from.log.clone(),
@@ -176,7 +181,8 @@ impl Store {
             writer_options: writer_options(&env.options, &from.settings, &resources),
             readers_options: readers_options(&env.options, &from.settings, &resources),
         };
-        let start = move || WriterHandle::start(setup, from.lock, from.hashes, from.corrupted);
+        let start =
+            move || WriterHandle::start(setup, jobs, from.lock, from.hashes, from.corrupted);
         let idle_readers = env.budgets.idle_readers.share();
         Ok(Self {
             origin,

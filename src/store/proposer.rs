@@ -6,17 +6,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use openraft::EntryPayload;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason};
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::in_flight::{Discard, InFlight};
+use crate::in_flight::InFlight;
 use crate::reservation::Reservation;
 use crate::stages::{Stage, Stages};
 use crate::waiters::Waiters;
-use raft_log::{LeaderId, ProposalResponder, TypeConfig};
+use raft_log::log::Log;
+use raft_log::{Entry, LeaderId, ProposalResponder, TypeConfig, position_of};
 use runtime::tasks::Tasks;
 use transport::BoxFuture;
+use wal::{DeltaHeader, Position};
 
 /// What the write path needs from consensus. Raft is built on top of the writer thread, so the
 /// gate receives this with each batch.
@@ -45,6 +48,9 @@ pub trait Leadership: Send + Sync {
     /// Tells the followers the commit index now.
     fn send_heartbeat(&self) -> BoxFuture<'_, ()>;
 
+    /// Whether [`Self::reserve`] would succeed without asking the voters.
+    fn has_ample_space(&self, required: Reservation) -> bool;
+
     /// Checks that the cluster has the disk space for a transaction, after which the database has
     /// `database_bytes`. May block.
     fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
@@ -63,14 +69,21 @@ pub struct Ticket {
 /// Submits proposals on behalf of the writer thread.
 pub(crate) struct Proposer {
     tasks: Tasks,
+    log: Log,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) stages: Arc<Stages>,
 }
 
 impl Proposer {
-    pub(crate) fn new(tasks: Tasks, in_flight: Arc<InFlight>, stages: Arc<Stages>) -> Arc<Self> {
+    pub(crate) fn new(
+        tasks: Tasks,
+        log: Log,
+        in_flight: Arc<InFlight>,
+        stages: Arc<Stages>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             tasks,
+            log,
             in_flight,
             stages,
         })
@@ -93,10 +106,40 @@ impl Proposer {
         }
     }
 
+    /// Waits until Raft has appended the single-chunk proposal with this header, and returns its
+    /// position, which is after `applied_index`. Returns `None` if Raft has rejected it.
+    pub(crate) fn locate(
+        &self,
+        header: &DeltaHeader,
+        applied_index: u64,
+        ticket: &Ticket,
+    ) -> Option<Position> {
+        let first = header.base.map_or(0, |base| base.index).max(applied_index) + 1;
+        let is_it = |entry: &&Entry| {
+            let EntryPayload::Normal(payload) = &entry.payload else {
+                return false;
+            };
+            let id = |header: &DeltaHeader| (header.origin, header.epoch, header.sequence);
+            DeltaHeader::peek(&payload.0).is_some_and(|found| id(&found) == id(header))
+        };
+        loop {
+            // Read first: the entry of a released proposal is in the log.
+            let may_follow = self.in_flight.is_waiting(header.sequence)
+                && ticket.leadership.is_leader(ticket.leader);
+            let entries = self.log.read_blocking(first, u64::MAX, usize::MAX).ok()?;
+            let found = entries.iter().find(is_it);
+            if found.is_some() || !may_follow {
+                return found.map(|entry| position_of(&entry.log_id));
+            }
+            self.tasks
+                .runtime()
+                .block_on(ticket.leadership.wait_handled());
+        }
+    }
+
     /// Starts a chunked proposal. The caller sends the encoded chunks in order on the returned
     /// channel.
     pub(crate) fn begin(self: &Arc<Self>, sequence: u64, ticket: Ticket) -> mpsc::Sender<Bytes> {
-        self.in_flight.mark_chunked();
         let (chunks, queue) = mpsc::channel(1);
         self.tasks.spawn(
             "propose chunks",
@@ -116,7 +159,7 @@ impl Proposer {
         while let Some(chunk) = chunks.recv().await {
             tracing::trace!(sequence, "proposing a chunk");
             // The writer thread may be waiting for capacity to send its next chunk.
-            self.in_flight.wake();
+            self.in_flight.interrupt();
             let permit = Arc::clone(&window)
                 .acquire_owned()
                 .await
@@ -187,10 +230,7 @@ impl Proposer {
     /// Discards the proposal. A chunk was definitely not appended, so the transaction cannot
     /// commit.
     fn reject(&self, sequence: u64, reason: &str) {
-        drop(
-            self.in_flight
-                .discard(sequence, Discard::NotCommitted(reason.to_owned())),
-        );
+        self.in_flight.discard(sequence, reason.to_owned());
     }
 }
 

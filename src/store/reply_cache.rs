@@ -3,8 +3,8 @@
 //! A client that gets no response cannot know whether its write committed. With a key, it can
 //! resend the write to any node, and the leader returns the cached reply instead of executing it
 //! again. The delta of a batch carries the replies as metadata, so every node that has the pages
-//! also has the replies, and a leader has applied all earlier commits. Only committed writes are
-//! cached, so receiving a reply early or twice is harmless.
+//! also has the replies. If a key belongs to a pending commit, the leader waits for that commit.
+//! Only committed writes are cached, so receiving a reply early or twice is harmless.
 //!
 //! Replies are kept for at least ten minutes, or one minute if a node generated the key (see
 //! `TtlCache`). The metadata is a sequence of cached replies, with little-endian integers:
@@ -156,8 +156,8 @@ impl ReplyCache {
         !self.leader_evicts.load(Ordering::Relaxed) && self.is_crowded()
     }
 
-    /// Looks up a key. The result is authoritative only on the leader, which has applied all
-    /// commits.
+    /// Looks up a key. The result is authoritative only on the leader, and only if no pending
+    /// commit has the key.
     pub fn lookup(&self, key: IdempotencyKey) -> CacheLookup {
         self.lookup_within(key, self.cache(key).limit())
     }
@@ -390,6 +390,13 @@ pub fn is_valid_metadata(bytes: &[u8]) -> bool {
     let mut metadata = MetadataReader(bytes);
     metadata.by_ref().for_each(drop);
     metadata.0.is_empty() && Settings::from_metadata(bytes, 0).is_ok()
+}
+
+/// The IDs of the keys in metadata, in ascending order.
+pub(crate) fn key_ids(metadata: &[u8]) -> Vec<u128> {
+    let mut ids: Vec<_> = MetadataReader(metadata).map(|it| it.key.id).collect();
+    ids.sort_unstable();
+    ids
 }
 
 /// Whether any write in the batch with this metadata is traced.

@@ -36,6 +36,13 @@ pub(crate) fn row_units(bytes: u64, page_size: PageSize) -> u64 {
     bytes.div_ceil(page_size.bytes().into())
 }
 
+/// The number of units that fit into one log entry.
+pub(crate) fn units_per_chunk(page_size: PageSize, entry_bytes_max: usize) -> usize {
+    let one = DeltaWriter::bytes_max_for(page_size, 1);
+    let two = DeltaWriter::bytes_max_for(page_size, 2);
+    entry_bytes_max.saturating_sub(one) / (two - one) + 1
+}
+
 impl<'a> Split<'a> {
     pub(crate) fn new(
         transaction: &'a Captured<'a>,
@@ -46,9 +53,7 @@ impl<'a> Split<'a> {
     ) -> Self {
         let row_units = row_units(rows.as_ref().map_or(0, RowSpool::len), header.page_size);
         let row_units = usize::try_from(row_units).expect("the size of a transaction is limited");
-        let one = DeltaWriter::bytes_max_for(header.page_size, 1);
-        let two = DeltaWriter::bytes_max_for(header.page_size, 2);
-        let units_per_chunk = entry_bytes_max.saturating_sub(one) / (two - one) + 1;
+        let units_per_chunk = units_per_chunk(header.page_size, entry_bytes_max);
         let pages = transaction.page_numbers().len();
         let of = (row_units + pages).div_ceil(units_per_chunk);
         Self {

@@ -1,12 +1,13 @@
 //! Counters and latency histograms for the five stages of a write.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::traced::TracedBatches;
 use runtime::counted;
 use runtime::counters::{Count, Counters};
+use wal::Position;
 
 counted! {
     /// A stage of the write path. `Grouped` counts requests; the other stages count batches.
@@ -32,7 +33,7 @@ pub struct Stages {
     pub batch_requests: Histogram,
     /// Seconds from the start of a batch to its results.
     pub batch_seconds: Histogram,
-    /// Seconds that a transaction waited for the quorum in COMMIT.
+    /// Seconds from the proposal of a commit until it is published.
     pub commit_seconds: Histogram,
     /// `None` if tracing is disabled.
     pub traced: Option<TracedBatches>,
@@ -63,6 +64,18 @@ impl Stages {
     /// The count of each stage of the write path.
     pub fn all(&self) -> Vec<Count> {
         self.counts.all()
+    }
+
+    /// Records a commit that the leader has just published. Its batch is traced if it has a start.
+    pub(crate) fn record_commit(&self, at: Position, proposed: Instant, started: Option<Instant>) {
+        let now = Instant::now();
+        self.count(Stage::Applied);
+        self.commit_seconds.observe((now - proposed).as_secs_f64());
+        if let Some((traced, started)) = self.traced.as_ref().zip(started) {
+            traced.record(at, Stage::Executed, started..proposed);
+            traced.record(at, Stage::Committed, proposed..now);
+            traced.record(at, Stage::Grouped, started..now);
+        }
     }
 
     /// Records the size and duration of a finished batch.

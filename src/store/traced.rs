@@ -41,14 +41,6 @@ pub struct TracedBatches {
     pub stages: Arc<TracedStages>,
 }
 
-/// Timestamps of a batch on the leader's writer thread.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ProposalTimes {
-    pub(crate) started: Instant,
-    pub(crate) executed: Instant,
-    pub(crate) decided: Instant,
-}
-
 impl TracedBatches {
     /// Records a span for the batch whose entry is at `position`.
     pub fn record(&self, position: Position, stage: Stage, time: Range<Instant>) {
@@ -59,18 +51,6 @@ impl TracedBatches {
             stage,
             time,
         });
-    }
-
-    /// Records the leader's spans for a batch that has just committed.
-    pub(crate) fn record_commit(&self, position: Position, times: ProposalTimes) {
-        let ProposalTimes {
-            started,
-            executed,
-            decided,
-        } = times;
-        self.record(position, Stage::Executed, started..executed);
-        self.record(position, Stage::Committed, executed..decided);
-        self.record(position, Stage::Grouped, started..Instant::now());
     }
 }
 

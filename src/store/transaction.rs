@@ -1,10 +1,10 @@
 //! The state of one interactive transaction, shared by its requests and the thread that runs them.
 //!
 //! ```text
-//!   BEGIN ----------> Queued ---> Writer ---> Ended
-//!                                  |  ^         ^
-//!                  idle, only read v  | writes  |
-//!   BEGIN READONLY -------------> Reader -------+
+//!   BEGIN ----------> Queued ---> Writer ---> (Deciding) ---> Ended
+//!                                  |  ^                         ^
+//!                  idle, only read v  | writes                  |
+//!   BEGIN READONLY -------------> Reader -----------------------+
 //! ```
 //!
 //! Any thread can end a transaction with [`Transaction::abort`], except while it is being
@@ -60,6 +60,8 @@ pub enum Location {
     Queued,
     /// It holds the write lock.
     Writer,
+    /// It has released the write lock, and its commit waits for the quorum.
+    Deciding,
     /// It holds a read connection.
     Reader(ReadTransaction),
     /// It holds nothing any more.
@@ -166,6 +168,15 @@ impl Transaction {
         is_open
     }
 
+    /// Notes that the transaction no longer holds the write lock, although its commit is pending.
+    pub(crate) fn await_decision(&self) {
+        self.with_location(|location| {
+            if matches!(location, Location::Writer) {
+                *location = Location::Deciding;
+            }
+        });
+    }
+
     /// Moves the transaction from the writer to a reader. Returns `false` if a request has arrived,
     /// the transaction has ended, or there are too many readers.
     pub(crate) fn demote(&self, open: impl FnOnce(ReaderSlot) -> Option<ReadTransaction>) -> bool {
@@ -228,6 +239,7 @@ impl Transaction {
         let holds = match state.location {
             Location::Queued => "waiting for the write lock",
             Location::Writer => "holding the write lock",
+            Location::Deciding => "committing",
             Location::Reader(_) => "holding a snapshot",
             Location::Ended(_) => "ended",
         };

@@ -6,11 +6,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use pages::Publisher;
 use raft_log::StoredMembership;
 use runtime::health_report::LoadProgress;
 use runtime::requests::RequestError;
 use sql::Readers;
-use wal::Position;
+use wal::{DeltaHeader, Position};
 
 /// The size and hash of the database, as shown in `/status`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +30,18 @@ pub struct DatabaseStats {
     pub data_index: u64,
 }
 
+impl DatabaseStats {
+    /// Accounts for an SQL transaction that has been published at `position`.
+    pub(crate) const fn advance(&mut self, header: &DeltaHeader, position: Position) {
+        if self.page_count != header.page_count.0 {
+            self.page_count = header.page_count.0;
+            self.header_page_count = header.page_count.0;
+        }
+        self.hash = header.hash_after.0;
+        self.data_index = position.index;
+    }
+}
+
 /// The fields of the last durable checkpoint record that Raft needs for its snapshot metadata.
 #[derive(Clone, Debug)]
 pub struct DurableCheckpoint {
@@ -42,6 +55,8 @@ pub struct DurableCheckpoint {
 pub(crate) struct WatchSenders {
     /// Set once the database exists.
     pub(crate) readers: Arc<OnceLock<Readers>>,
+    /// Set once the database exists.
+    pub(crate) publisher: Arc<OnceLock<Publisher>>,
     /// The pragma values of the write connection. Set once the database exists.
     pub(crate) pragmas: Arc<OnceLock<Vec<(String, String)>>>,
     /// The last durable checkpoint record.
@@ -65,6 +80,8 @@ pub struct Watches {
     pub blocked: watch::Receiver<Option<String>>,
     /// The size and hash of the database after the writer's last job.
     pub db_stats: watch::Receiver<DatabaseStats>,
+    /// Publishes commits while the writer thread runs SQL. Set once the database exists.
+    pub(crate) publisher: Arc<OnceLock<Publisher>>,
     /// The running load holds the value, so none outlives it.
     load_progress: Arc<Mutex<Weak<LoadProgress>>>,
 }
@@ -114,10 +131,12 @@ impl WatchSenders {
             recorded: recorded_watch,
             blocked: blocked_watch,
             db_stats: extent_watch,
+            publisher: Arc::default(),
             load_progress: Arc::default(),
         };
         let watch_senders = Self {
             readers,
+            publisher: Arc::clone(&watches.publisher),
             pragmas,
             recorded,
             blocked,

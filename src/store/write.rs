@@ -1,8 +1,8 @@
 //! The leader's write queue, from which the writer thread takes one batch at a time.
 //!
-//! While one batch waits for the quorum, the next one fills. This is group commit: all writes that
-//! arrive meanwhile, or during the group-commit delay (see `GroupCommitDelay`), share one SQLite
-//! transaction, one log entry, one fsync and one round trip.
+//! While one batch waits for the quorum, the next one fills for up to a few milliseconds. This is
+//! group commit: all writes that arrive meanwhile, or during the group-commit delay (see
+//! `GroupCommitDelay`), share one SQLite transaction, one log entry, one fsync and one round trip.
 //!
 //! The writer thread delivers the results itself, because thread wake-ups dominate the cost of a
 //! small write. A batch is bounded in time, and the requests that it has not started by then return
@@ -75,7 +75,7 @@ pub struct Activity {
     /// Since when the oldest write has been waiting for another. A write counts even if its client
     /// has given up, or else impatient clients would hide a writer that is stuck.
     pub waiting_since: Option<Instant>,
-    /// When the batch started that is executing or committing.
+    /// When the batch started that is executing, or the oldest in-flight commit was proposed.
     pub batch_since: Option<Instant>,
     /// Whether a large write waits for a checkpoint.
     pub has_deferred: bool,
@@ -253,9 +253,11 @@ impl WriteQueue {
         let running = state.running.clone();
         let has_deferred = !state.deferred.is_empty();
         drop(state);
+        let proposed = self.writer_thread.in_flight().oldest_since();
+        let started = running.as_ref().map(|(since, _)| *since);
         let mut activity = Activity {
             waiting_since: oldest,
-            batch_since: running.as_ref().map(|(since, _)| *since),
+            batch_since: started.into_iter().chain(proposed).min(),
             has_deferred,
             executing: None,
         };
@@ -404,6 +406,13 @@ impl WriteQueue {
 
 /// The writer thread's side of the queue.
 impl WriteQueue {
+    /// Until when the next batch should fill, if the pending commits are not decided earlier.
+    /// Without that wait, a fast network would get many tiny batches. Transactions do not wait.
+    pub(crate) fn next_batch_at(&self) -> Option<Instant> {
+        let newest = self.writer_thread.in_flight().newest()?;
+        (self.state.lock().lanes.begins() == 0).then(|| newest.since + BATCH_INTERVAL)
+    }
+
     /// Takes the next transaction or batch. A batch must be ended with [`Self::end_batch`].
     pub(crate) fn next_turn(self: &Arc<Self>) -> Option<Turn> {
         let mut state = self.state.lock();
@@ -411,7 +420,10 @@ impl WriteQueue {
             drop(state);
             return self.start_locked_turn(request);
         }
-        self.delay_batch(&mut state);
+        // The delay would keep this thread from publishing the pending commits.
+        if !self.writer_thread.in_flight().is_active() {
+            self.delay_batch(&mut state);
+        }
         let requests = state.lanes.take_writes();
         let since = Instant::now();
         let waiters = waiters_of(&requests);
@@ -434,8 +446,7 @@ impl WriteQueue {
     fn start_locked_turn(self: &Arc<Self>, request: LockRequest) -> Option<Turn> {
         let turn = match (self.leadership.leading(), request) {
             (Some(leader), LockRequest::Submit(client, grantee)) => {
-                self.grant(leader, client, grantee);
-                return None;
+                return Some(Turn::Submit(leader, client, grantee));
             }
             (Some(leader), LockRequest::Transaction(begin)) => Some(Turn::Begin(leader, begin)),
             (None, request) => {
@@ -458,7 +469,7 @@ impl WriteQueue {
 
     /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
     /// requests that have started and were preempted stay in the batch, or they would never finish.
-    pub(crate) fn conclude(&self, batch: &mut WriteBatch, executed: Executed) {
+    pub(crate) fn conclude(self: &Arc<Self>, batch: &mut WriteBatch, executed: Executed) {
         let count = executed.replies.len();
         let now = Instant::now();
         let (ran, rest) = batch.requests.split_at(count);
@@ -498,15 +509,21 @@ impl WriteQueue {
         }
     }
 
-    /// Ends the turn of a batch whose requests all have an outcome, or have returned to the queue.
+    /// Ends the turn of a batch whose requests have all run, or have returned to the queue.
     pub(crate) fn end_batch(self: &Arc<Self>, batch: &WriteBatch) {
-        let completed = batch.completed;
-        let elapsed = batch.since.elapsed();
-        self.stages.record_batch(completed, elapsed);
-        let mut state = self.state.lock();
-        let waiting = state.lanes.writes();
-        state.delay.record_batch(completed, waiting, elapsed);
-        self.end_turn(state);
+        let (queue, completed, since) = (Arc::clone(self), batch.completed, batch.since);
+        let record = move || {
+            let elapsed = since.elapsed();
+            queue.stages.record_batch(completed, elapsed);
+            let mut state = queue.state.lock();
+            let waiting = state.lanes.writes();
+            state.delay.record_batch(completed, waiting, elapsed);
+        };
+        match self.writer_thread.in_flight().newest() {
+            Some(newest) => newest.promise.then(move |_| record()),
+            None => record(),
+        }
+        self.end_turn(self.state.lock());
     }
 
     /// Sets requests aside until [`Self::resume`].
@@ -530,21 +547,27 @@ impl WriteQueue {
         self.state.lock().lanes.release(client, since);
     }
 
-    /// Tells the waiters of a transaction its outcome.
+    /// Tells the waiters of a transaction its outcome, as soon as that is final.
     ///
     /// Without a log entry, nothing proves that this node is still the leader, and the replies may
     /// be stale. They wait until a new ReadIndex round confirms the leadership. The same applies to
     /// a request that `is_stepwise`, which may end with reads after a committed write.
     pub(crate) fn respond(
-        &self,
+        self: &Arc<Self>,
         leader: LeaderId,
         waiters: Waiters,
-        Executed { replies, outcome }: Executed,
+        mut executed: Executed,
         is_stepwise: bool,
     ) {
-        let index = match outcome {
+        executed.outcome.update();
+        let index = match executed.outcome {
+            Outcome::Proposed(ref promise) | Outcome::DependsOn(ref promise) => {
+                let (queue, promise) = (Arc::clone(self), promise.clone());
+                return promise
+                    .then(move |_| queue.respond(leader, waiters, executed, is_stepwise));
+            }
             Outcome::Committed(index) if is_stepwise => Some(index),
-            Outcome::Committed(index) => return waiters.deliver(replies, Some(index)),
+            Outcome::Committed(index) => return waiters.deliver(executed.replies, Some(index)),
             Outcome::NothingWritten => None,
             Outcome::NotCommitted(error) => return waiters.fail(&error),
             Outcome::Unknown(reason) => return waiters.report_unknown(&reason),
@@ -563,7 +586,7 @@ impl WriteQueue {
             // Closing the replica stops the confirmation, but waits until the clients are told.
             let mut confirm = pin!(confirm);
             if confirm.as_mut().await.unwrap_or(false) {
-                waiters.deliver(replies, index);
+                waiters.deliver(executed.replies, index);
             } else if index.is_some() {
                 waiters.report_unknown("leadership could not be confirmed after a partial commit");
             } else {
@@ -620,3 +643,5 @@ pub fn served(reply: Reply, raft_index: Option<u64>, served_by: &str) -> SqlResp
 const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// After this time, the remaining writes of a pipeline go back to their sender, which retries them.
 const PIPELINE_TIME_MAX: Duration = Duration::from_secs(1);
+/// The least time between a pending commit and the next batch.
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);

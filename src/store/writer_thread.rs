@@ -1,9 +1,13 @@
-//! The writer thread, the only thread in the process that writes to the database.
+//! The writer thread, which owns the database.
 //!
 //! It executes batches on the leader, injects deltas on followers, runs checkpoints and pins
-//! snapshots, one job at a time in arrival order. While a batch waits for the quorum the thread is
-//! blocked in xSync, so a caller that needs the thread must first decide the in-flight proposal.
-//! While an interactive transaction is open, most jobs are postponed; see `interactive`.
+//! snapshots, one job at a time in arrival order. While an interactive transaction is open, most
+//! jobs are postponed; see `interactive`.
+//!
+//! Only batches, transactions and short checkpoint steps run while commits are pending. The thread
+//! publishes the decided ones before each job, and lets the state machine do so while it runs SQL.
+//! Before any other work that may take long, it waits for all of them. Such a wait has no timeout,
+//! so a caller that needs the thread must first decide the in-flight proposals.
 //!
 //! The database belongs to `Storage`, the current checkpoint to `Checkpointer`, and the open
 //! transaction to `WriteLock`. `batches` and loads keep no state between jobs.
@@ -44,7 +48,8 @@ use crate::write::batch::Turn;
 use batches::BatchRunner;
 use checkpoints::Checkpointer;
 use interactive::{LEADER_CHANGED, WriteLock};
-use pages::{PageHashes, StartLock};
+use mutants::Bug;
+use pages::{PageHashes, StartLock, Wait};
 use runtime::error::Error;
 use runtime::health::Health;
 use runtime::status::CheckpointResult;
@@ -98,6 +103,8 @@ pub enum Job {
     },
     /// Wake up, because the write connection must relieve SQLite's heap.
     ReleaseMemory,
+    /// Wake up, because a pending commit has been decided.
+    Settle,
     /// Serve the queued snapshot requests.
     PinSnapshot,
     /// Inject an accepted delta. For the last chunk of a transaction, `earlier` has the other
@@ -122,6 +129,18 @@ pub enum Job {
 }
 
 impl Job {
+    /// How long the job waits for the pending commits.
+    const fn wait(&self) -> Wait {
+        match self {
+            Self::Inject { .. }
+            | Self::Install { .. }
+            | Self::Load { .. }
+            | Self::Submit { .. }
+            | Self::RepairFiles { .. } => Wait::FOR_ALL,
+            _ => Wait::NEVER,
+        }
+    }
+
     /// Keeps an import from invalidating the transaction of a mount.
     fn unless_postponed(self) -> Option<Self> {
         match &self {
@@ -133,9 +152,25 @@ impl Job {
     }
 }
 
+/// The channel for the jobs of a writer thread that has not started yet.
+pub(crate) struct JobChannel(Arc<mpsc::Sender<Job>>, mpsc::Receiver<Job>);
+
+impl JobChannel {
+    pub(crate) fn new() -> Self {
+        let (jobs, queue) = mpsc::channel();
+        Self(Arc::new(jobs), queue)
+    }
+
+    /// Returns a function that submits [`Job::Settle`]. It does not keep the thread running.
+    pub(crate) fn notifier(&self) -> impl Fn() + Send + Sync + use<> {
+        let jobs = Arc::downgrade(&self.0);
+        move || drop(jobs.upgrade().inspect(|jobs| drop(jobs.send(Job::Settle))))
+    }
+}
+
 /// A handle for submitting jobs to the writer thread.
 pub struct WriterHandle {
-    jobs: mpsc::Sender<Job>,
+    jobs: Arc<mpsc::Sender<Job>>,
     gate_state: Arc<GateState>,
     in_flight: Arc<InFlight>,
     thread: parking_lot::Mutex<Option<JoinHandle<()>>>,
@@ -145,11 +180,11 @@ impl WriterHandle {
     /// Starts the thread. If `hashes` is given the database exists, and the thread opens it first.
     pub(crate) fn start(
         setup: WriterSetup,
+        JobChannel(jobs, queue): JobChannel,
         lock: StartLock,
         hashes: Option<PageHashes>,
         corrupted: Vec<PageNumber>,
     ) -> Result<Arc<Self>, Error> {
-        let (jobs, queue) = mpsc::channel();
         let gate_state = Arc::clone(&setup.gate_state);
         let in_flight = Arc::clone(&setup.in_flight);
         let (opened, result) = mpsc::channel();
@@ -181,6 +216,10 @@ impl WriterHandle {
         }))
     }
 
+    pub(crate) fn in_flight(&self) -> &InFlight {
+        &self.in_flight
+    }
+
     /// Queues a job. After `Close`, jobs are dropped together with their `done` senders.
     pub fn submit(&self, job: Job) {
         // If the queue is closed, the caller sees its oneshot channel close.
@@ -193,7 +232,7 @@ impl WriterHandle {
         let (done, snapshot) = oneshot::channel();
         self.gate_state.request_snapshot(done);
         self.submit(Job::PinSnapshot);
-        self.in_flight.wake();
+        self.in_flight.interrupt();
         snapshot.await.ok().flatten()
     }
 
@@ -210,13 +249,14 @@ impl WriterHandle {
 /// The job loop. It decides which of its parts may use the database next.
 struct WriterThread<'a> {
     gate_state: &'a GateState,
+    in_flight: &'a InFlight,
     pinned_snapshots: &'a SnapshotRegistry,
     health: &'a Health,
     batches: BatchRunner<'a>,
     submissions: SubmitRunner<'a>,
     storage: Storage<'a>,
     checkpointer: Checkpointer<'a>,
-    commit_hint: CommitHint<'a>,
+    commit_hint: &'a parking_lot::Mutex<CommitHint>,
     write_lock: WriteLock<'a>,
     /// When the oldest pending snapshot request arrived. Such a request may wait for a checkpoint.
     snapshot_requested_at: Option<Instant>,
@@ -230,12 +270,13 @@ impl<'a> WriterThread<'a> {
     fn new(setup: &'a WriterSetup, storage: Storage<'a>) -> Self {
         Self {
             gate_state: &setup.gate_state,
+            in_flight: &setup.in_flight,
             pinned_snapshots: &setup.pinned_snapshots,
             health: &setup.health,
             batches: BatchRunner::new(setup),
             submissions: SubmitRunner::new(setup),
             checkpointer: Checkpointer::new(setup),
-            commit_hint: CommitHint::new(&setup.options.data_dir, &setup.applied_state, &setup.log),
+            commit_hint: &setup.commit_hint,
             storage,
             write_lock: WriteLock::new(setup),
             snapshot_requested_at: None,
@@ -326,6 +367,7 @@ impl<'a> WriterThread<'a> {
             | Job::Resume(_)
             | Job::PinSnapshot
             | Job::ReleaseMemory
+            | Job::Settle
             | Job::Close { .. }) => Ok(job),
             job @ (Job::Inject { .. } | Job::Install { .. }) => {
                 self.write_lock
@@ -345,6 +387,7 @@ impl<'a> WriterThread<'a> {
 
     /// A failed send means that the caller has stopped waiting, and is ignored.
     fn work(&mut self, job: Job) {
+        self.storage.settle(job.wait());
         match job {
             Job::Writes(queue) => {
                 self.take_turn(queue);
@@ -352,6 +395,7 @@ impl<'a> WriterThread<'a> {
             }
             Job::Resume(queue) => queue.resume(),
             Job::ReleaseMemory => {}
+            Job::Settle => self.checkpoint_when_due(),
             Job::Load { ref load, .. }
                 if self.checkpointer.is_wal_flooded()
                     && load.source.upload.bytes() > LARGE_BYTES =>
@@ -428,6 +472,10 @@ impl<'a> WriterThread<'a> {
 
     fn take_turn(&mut self, queue: Arc<WriteQueue>) {
         self.remove_trailing_pages(&queue);
+        if let Some(at) = queue.next_batch_at() {
+            self.storage.settle(Wait::for_all_until(at));
+            self.storage.settle(Wait::FOR_CAPACITY);
+        }
         match queue.next_turn() {
             Some(Turn::Batch(batch)) => {
                 let is_flooded = self.checkpointer.is_wal_flooded();
@@ -442,6 +490,14 @@ impl<'a> WriterThread<'a> {
             Some(Turn::Begin(leader, begin)) => {
                 self.write_lock
                     .begin(&mut self.storage, queue, leader, *begin);
+            }
+            // The holder builds its pages on the published database.
+            Some(Turn::Submit(leader, client, grantee)) => {
+                if !mutants::is(Bug::LockGrantedEarly) {
+                    self.storage.settle(Wait::FOR_ALL);
+                }
+                self.storage.publish_stats();
+                queue.grant(leader, client, grantee);
             }
             None => {}
         }
@@ -464,7 +520,7 @@ impl<'a> WriterThread<'a> {
     /// Follows each job that may have committed. Takes one short step if a checkpoint is due and no
     /// transaction holds the connection.
     fn checkpoint_when_due(&mut self) {
-        self.commit_hint.update();
+        self.commit_hint.lock().update();
         if let Some(open) = self.storage.get_mut()
             && !self.write_lock.is_held()
         {
@@ -495,6 +551,10 @@ impl<'a> WriterThread<'a> {
 
     fn prepare_close(&mut self) {
         self.write_lock.abort(&mut self.storage, lost(CLOSED));
+        self.in_flight.discard_all(CLOSED);
+        if self.health.failure().is_none() {
+            self.storage.settle(Wait::FOR_ALL);
+        }
         // Snapshot transfers must not block the final checkpoint.
         self.pinned_snapshots.revoke();
         if let Some(open) = self.storage.get_mut() {
@@ -512,7 +572,7 @@ impl<'a> WriterThread<'a> {
         self.pinned_snapshots.revoke();
         self.checkpointer.wait_for_disk();
         self.storage.close();
-        self.commit_hint.close();
+        self.commit_hint.lock().close();
     }
 }
 

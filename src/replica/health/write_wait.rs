@@ -48,7 +48,10 @@ impl WriteWait {
         let activity = monitor.writes.activity();
         let completed @ [_, entries] =
             [Stage::Grouped, Stage::Committed].map(|stage| monitor.stages.get(stage));
-        let has_progressed = std::mem::replace(&mut self.completed, completed) != completed;
+        let before @ [_, entries_before] = std::mem::replace(&mut self.completed, completed);
+        // Requests that run on top of an undecided commit still have to wait for it.
+        let has_progressed =
+            entries != entries_before || (completed != before && !monitor.in_flight.is_active());
         if has_progressed || monitor.is_writer_excused(&activity) {
             self.excused_until = Instant::now();
         }

@@ -23,7 +23,7 @@ impl Replica {
     pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {
         self.maintenance.seal_before_close().await;
         self.group.consensus.begin_close();
-        // The in-flight batch completes if the quorum replies in time. Otherwise its outcome is
+        // The in-flight commits complete if the quorum replies in time. Otherwise their outcome is
         // unknown.
         let respond_by = share(deadline, 2);
         while self.store.in_flight.is_active() && Instant::now() < respond_by {
@@ -83,7 +83,7 @@ impl Replica {
         if let Err(error) = self.group.consensus.raft().shutdown().await {
             tracing::warn!(%error, "Raft did not shut down cleanly");
         }
-        drop(self.store.in_flight.discard_any(reason));
+        self.store.in_flight.discard_all(reason);
     }
 
     async fn stop_threads(&self, reason: &str) {
@@ -92,7 +92,7 @@ impl Replica {
         // A writer thread that has already exited has nothing to close. A busy one may propose
         // another batch, which would never be decided, so keep discarding proposals.
         while timeout(POLL_INTERVAL, &mut closed).await.is_err() {
-            drop(self.store.in_flight.discard_any(reason));
+            self.store.in_flight.discard_all(reason);
         }
         if let Err(error) = self.maintenance.compact().await {
             tracing::warn!(%error, "the log was not compacted");

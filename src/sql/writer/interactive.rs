@@ -96,7 +96,7 @@ impl Writer {
         is_movable.then(|| executor.transaction.savepoints())
     }
 
-    /// Commits SQLite's transaction. This blocks until Raft has decided the outcome.
+    /// Commits SQLite's transaction through the commit gate.
     ///
     /// # Errors
     ///

@@ -9,8 +9,9 @@ use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
 use crate::settings::RequestPragmas;
+use crate::splitter::split_statements;
 use crate::statement::{Executor, TextPosition};
-use crate::tokens::{self, Keyword};
+use crate::tokens::{self, Keyword, Token, Tokens};
 use crate::values::{Outcome, Reply, StatementResult};
 
 /// One run of a request of rqlite's API.
@@ -188,11 +189,17 @@ impl RequestRun<'_> {
     }
 }
 
-/// Whether the last statement of `sql` that begins or ends a transaction is a COMMIT or ROLLBACK.
+/// Whether the last statement of `sql` that controls a transaction is a plain COMMIT or ROLLBACK.
 fn ends_transaction(sql: &str) -> bool {
-    let keywords = tokens::statements(sql).map(tokens::keyword);
-    let last = keywords.filter(|keyword| keyword.is_control()).last();
-    matches!(last, Some(Keyword::Commit | Keyword::Rollback))
+    let controls = split_statements(sql).filter(|it| tokens::keyword(it).is_control());
+    controls.last().is_some_and(|last| {
+        let mut tokens = Tokens::new(last).filter(|token| *token != Token::Symbol(b';'));
+        matches!(tokens::keyword(last), Keyword::Commit | Keyword::Rollback)
+            && tokens
+                .nth(1)
+                .is_none_or(|token| token.is_word("TRANSACTION"))
+            && tokens.next().is_none()
+    })
 }
 
 /// The outcome of a text that belongs to a transaction that the server has rolled back.

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use super::submit_lock::Grantee;
 use crate::hold_timer::HoldTimer;
+use crate::promise::{Discard, Promise, ProposalOutcome};
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
 use crate::waiters::{Waiter, Waiters};
@@ -13,6 +14,7 @@ use raft_log::LeaderId;
 use runtime::client::ClientKey;
 use runtime::pool::Permit;
 use runtime::requests::LeaderError;
+use runtime::session::TransactionId;
 use sql::{Program, Reply, Savepoints};
 use wal::Position;
 
@@ -20,6 +22,8 @@ use wal::Position;
 pub(crate) enum Turn {
     Batch(WriteBatch),
     Begin(LeaderId, Box<Begin>),
+    /// The turn must be passed to [`WriteQueue::grant`](super::WriteQueue::grant).
+    Submit(LeaderId, ClientKey, Grantee),
 }
 
 /// A write request, with all that is needed to run it and to respond to it.
@@ -107,6 +111,45 @@ pub(crate) enum Outcome {
     NotCommitted(LeaderError),
     /// It may have had an effect, or may still have one, for this reason.
     Unknown(String),
+    /// Its commit is pending.
+    Proposed(Promise),
+    /// It changed nothing, but its replies may show this pending commit.
+    DependsOn(Promise),
+}
+
+impl Outcome {
+    /// The proposal that must be decided before the outcome is final.
+    const fn promise(&self) -> Option<&Promise> {
+        match self {
+            Self::Proposed(promise) | Self::DependsOn(promise) => Some(promise),
+            _ => None,
+        }
+    }
+
+    /// Replaces a proposal that has been decided with the final outcome.
+    pub(crate) fn update(&mut self) {
+        let Some(decided) = self.promise().and_then(Promise::outcome) else {
+            return;
+        };
+        *self = match (&self, decided) {
+            (Self::Proposed(_), ProposalOutcome::Release(at)) => Self::Committed(at.index),
+            (Self::Proposed(_), ProposalOutcome::Discard(discard)) => discard.into(),
+            (_, ProposalOutcome::Release(_)) => Self::NothingWritten,
+            (_, ProposalOutcome::Discard(_)) => Self::NotCommitted(LeaderError::NotLeader),
+        };
+    }
+}
+
+impl From<Discard> for Outcome {
+    fn from(discard: Discard) -> Self {
+        match discard {
+            Discard::NotCommitted(reason) => {
+                tracing::debug!(reason, "batch was not committed; rerouting its requests");
+                Self::NotCommitted(LeaderError::NotLeader)
+            }
+            Discard::Unknown(reason) => Self::Unknown(reason),
+        }
+    }
 }
 
 /// The result of running the first requests of a batch, or a load.
@@ -127,6 +170,16 @@ impl Executed {
 }
 
 impl WriteBatch {
+    /// The IDs of the keys that [`Self::reply_from_cache`] looks up.
+    pub(crate) fn key_ids(&self) -> impl Iterator<Item = u128> {
+        self.requests.iter().flat_map(|request| {
+            let replay = request.program.replay();
+            let commit_key = replay.map(|replay| TransactionId(replay.id).commit_key());
+            let keys = request.waiter.key.into_iter().chain(commit_key);
+            keys.map(|key| key.id)
+        })
+    }
+
     /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
     /// Returns how many of the others can run now: the second request with some key, and all after
     /// it, must wait until the first one is decided.

@@ -58,7 +58,7 @@ impl WriteQueue {
     }
 
     /// Gives the current turn to `grantee`.
-    pub(super) fn grant(self: &Arc<Self>, leader: LeaderId, client: ClientKey, grantee: Grantee) {
+    pub(crate) fn grant(self: &Arc<Self>, leader: LeaderId, client: ClientKey, grantee: Grantee) {
         let mut state = self.state.lock();
         let wanted = Arc::clone(&state.submit_turn.insert(SubmitTurn::default()).wanted);
         self.schedule(state);

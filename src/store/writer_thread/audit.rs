@@ -1,27 +1,34 @@
 //! Writes the schema changes and loads that the writer thread has committed to the audit log and
 //! the recent events.
 
-use crate::gate::BatchOutcome;
-use crate::in_flight::Discard;
+use super::storage::Open;
+use crate::gate::{BatchOutcome, GateState};
+use crate::promise::Discard;
+use pages::Wait;
 use runtime::audit::{AuditEvent, AuditKind};
 use runtime::client::Client;
 use runtime::events::EventKind;
-use sql::SchemaChanges;
 
-/// Logs the changes of a batch, unless it is known that it did not commit. `client` returns the
-/// client of the request with a given number.
-pub(super) fn schema_changes<'a>(
-    changes: &SchemaChanges,
+/// Closes the gate, and logs the schema changes of its batch, unless it is known that they did not
+/// commit. `client` returns the client of the request with a given number.
+pub(super) fn close_batch<'a>(
+    gate_state: &GateState,
+    open: &mut Open,
     client: impl Fn(usize) -> Option<&'a Client>,
-    outcome: &BatchOutcome,
-) {
+) -> BatchOutcome {
+    let changes = open.writer.take_schema_changes();
+    // The log states the outcome, which is still open after a definition that changed nothing.
+    if !changes.recorded.is_empty() {
+        open.database.settle(Wait::FOR_ALL);
+    }
+    let outcome = gate_state.close();
     for change in &changes.recorded {
         let kind = if change.is_destructive {
             AuditKind::Destruction
         } else {
             AuditKind::Definition
         };
-        record(client(change.request), kind, &change.summary, outcome);
+        record(client(change.request), kind, &change.summary, &outcome);
     }
     if let (count @ 1.., Some(last)) = (changes.omitted, changes.recorded.last()) {
         let action = format!("{count} more changes of this commit were suppressed");
@@ -29,9 +36,10 @@ pub(super) fn schema_changes<'a>(
             client(last.request),
             AuditKind::Destruction,
             &action,
-            outcome,
+            &outcome,
         );
     }
+    outcome
 }
 
 /// Logs one action of a batch, unless it is known that the batch did not commit. The node's own

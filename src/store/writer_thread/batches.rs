@@ -11,7 +11,7 @@ use super::load::{Load, LoadKind, LoadStep};
 use super::storage::{Open, Storage};
 use super::{LARGE_BYTES, audit};
 use crate::gate::BatchOutcome;
-use crate::in_flight::Discard;
+use crate::in_flight::InFlight;
 use crate::repair::{Repairs, wait_for_repair};
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
@@ -20,7 +20,7 @@ use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
 use mutants::Bug;
-use pages::{CorruptPage, FullReason, SubmitError, Tenant};
+use pages::{CorruptPage, FullReason, SubmitError, Tenant, Wait};
 use runtime::audit::AuditKind;
 use runtime::idempotency_key::IdempotencyKey;
 use runtime::requests::{LeaderError, RequestError};
@@ -32,6 +32,7 @@ type Attempt = Result<Executed, CorruptPage>;
 /// Runs batches and loads on the write connection, and commits them through the gate.
 pub(super) struct BatchRunner<'a> {
     gate_state: &'a GateState,
+    in_flight: &'a InFlight,
     settings: &'a SettingsStore,
     reply_cache: &'a ReplyCache,
     repairs: &'a Repairs,
@@ -41,6 +42,7 @@ impl<'a> BatchRunner<'a> {
     pub(super) fn new(setup: &'a WriterSetup) -> Self {
         Self {
             gate_state: &setup.gate_state,
+            in_flight: &setup.in_flight,
             settings: &setup.settings,
             reply_cache: &setup.reply_cache,
             repairs: &setup.repairs,
@@ -59,6 +61,10 @@ impl<'a> BatchRunner<'a> {
     ) -> Vec<Pending> {
         let mut deferred = Vec::new();
         defer_large(storage, is_flooded);
+        // The reply cache learns of a key only when its commit is decided.
+        if self.in_flight.has_key(batch.key_ids()) {
+            storage.settle(Wait::FOR_ALL);
+        }
         while let ready @ 1.. = batch.reply_from_cache(self.reply_cache) {
             // A request with a VACUUM commits in several steps, so it cannot be tried first.
             if is_flooded && batch.requests[0].runs_alone {
@@ -67,11 +73,16 @@ impl<'a> BatchRunner<'a> {
             }
             storage.renew_connection(|| batch.requests[0].program.is_case_sensitive());
             self.prepare_new_database(storage, queue, &batch);
-            let executed = self.with_repairs(storage, ready, |open, count| {
+            let mut executed = self.with_repairs(storage, ready, |open, count| {
                 let requests = &batch.requests[..count];
                 let ticket = queue.ticket(batch.leader, waiters_of(requests));
                 self.try_batch(open, ticket, requests)
             });
+            // The other requests may depend on the outcome, by their keys or by their order.
+            if executed.replies.len() < batch.requests.len() {
+                storage.settle(Wait::FOR_ALL);
+                executed.outcome.update();
+            }
             storage.publish_stats();
             match executed.outcome {
                 Outcome::NotCommitted(LeaderError::Rejected(RequestError::Busy(_)))
@@ -125,7 +136,7 @@ impl<'a> BatchRunner<'a> {
         };
         let mut reason = "the leader keeps finding corrupt pages".to_owned();
         for _ in 0..REPAIR_ATTEMPTS_MAX {
-            match attempt(open, count) {
+            match attempt(open, count).inspect_err(|_| open.database.settle(Wait::FOR_ALL)) {
                 Ok(executed) => return executed,
                 Err(page) if wait_for_repair(repairs, page) => {}
                 Err(_) if count > 1 => count = 1,
@@ -148,7 +159,6 @@ impl<'a> BatchRunner<'a> {
         if is_stepwise {
             gate_state.allow_cancellation(requests[0].waiter.cancel_token.clone());
         }
-        let connection = open.database.connection();
         let is_set = Cell::new(false);
         let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
             let cached = requests.iter().zip(replies);
@@ -162,43 +172,36 @@ impl<'a> BatchRunner<'a> {
             let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
             is_set.set(settings.annotate(&mut metadata, pragma));
             gate_state.annotate(metadata);
+            if !is_stepwise {
+                gate_state.allow_pending(is_set.get());
+            }
         };
         let writer = &mut open.writer;
         let members = requests.iter();
         let members = members
             .map(|request| Member::new(&request.program, Some(&request.waiter.cancel_token)));
-        let mut end = writer.run_cancellable(connection, &members.collect::<Vec<_>>(), &annotate);
+        let members: Vec<_> = members.collect();
+        let database = &mut open.database;
+        let mut end = database.execute(|sql| writer.run_cancellable(sql, &members, &annotate));
         let is_full = writer.ran_out_of_space() && !is_stepwise;
         if is_stepwise || gate_state.has_metadata() {
             // After a failed COMMIT the metadata still reports the rolled-back requests as
             // successful. A stepwise request has no metadata yet.
             annotate(&end.replies, writer.foreign_keys_requested());
         }
-        // A write that changed nothing could change something when retried, so its idempotency key
-        // must be committed anyway.
-        let has_lasting_key = requests.iter().any(|request| {
-            let ends_transaction =
-                request.program.replay().is_some() && !mutants::is(Bug::ConflictNotStored);
-            request
-                .waiter
-                .key
-                .is_some_and(|key| !key.is_generated() || ends_transaction)
-        });
-        if (has_lasting_key || is_set.get())
+        if (is_set.get() || requests.iter().any(has_lasting_key))
             && end.sql_commit == SqlCommit::Done
             && gate_state.has_metadata()
         {
-            end.sql_commit = writer.touch(connection);
+            end.sql_commit = writer.touch(database.connection());
         }
         if end.sql_commit != SqlCommit::Done {
             end.replies.resize(requests.len(), Reply::default());
         }
         self.settings.secure_delete.withdraw();
-        let changes = writer.take_schema_changes();
-        let corruption = open.database.take_corruption();
-        let proposals = gate_state.close();
+        let corruption = database.take_corruption();
         let client = |number: usize| requests.get(number)?.waiter.client.as_ref();
-        audit::schema_changes(&changes, client, &proposals);
+        let proposals = audit::close_batch(gate_state, open, client);
         judge(end, proposals, corruption, is_full)
     }
 
@@ -304,13 +307,12 @@ impl<'a> BatchRunner<'a> {
             end.sql_commit = open.writer.touch(connection);
         }
         let corruption = open.database.take_corruption();
-        let proposals = gate_state.close();
+        let proposals = audit::close_batch(gate_state, open, |_| client);
         let action = match import {
             Import::Script(_) => "run an SQL script",
             Import::Tables(_) => "load tables",
         };
         audit::record(client, AuditKind::Load, action, &proposals);
-        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &proposals);
         judge(end, proposals, corruption, open.writer.ran_out_of_space())
     }
 
@@ -320,6 +322,7 @@ impl<'a> BatchRunner<'a> {
         let Some(leader) = queue.leadership.leading() else {
             return false;
         };
+        open.database.settle(Wait::FOR_ALL);
         self.gate_state
             .open(queue.ticket(leader, Waiters::default()));
         let remove = || open.database.remove_trailing_pages();
@@ -328,6 +331,15 @@ impl<'a> BatchRunner<'a> {
         }
         self.gate_state.close().committed.is_some()
     }
+}
+
+/// Whether the key of a request must be committed even if the request has changed nothing, because
+/// it could change something when retried.
+fn has_lasting_key(request: &Pending) -> bool {
+    let ends_transaction =
+        request.program.replay().is_some() && !mutants::is(Bug::ConflictNotStored);
+    let key = request.waiter.key;
+    key.is_some_and(|key| !key.is_generated() || ends_transaction)
 }
 
 fn load_error(error: &SubmitError) -> RequestError {
@@ -361,7 +373,7 @@ fn judge(
     corruption: Option<CorruptPage>,
     is_full: bool,
 ) -> Attempt {
-    if let Some(page) = corruption.filter(|_| proposals == BatchOutcome::default()) {
+    if let Some(page) = corruption.filter(|_| proposals.is_empty()) {
         return Err(page);
     }
     let first = replies.first().filter(|_| is_full);
@@ -371,16 +383,19 @@ fn judge(
             RequestError::Busy(reason),
         ));
     }
+    if let Some(promise) = proposals.pending {
+        let outcome = Outcome::Proposed(promise);
+        return Ok(Executed { replies, outcome });
+    }
+    let base = proposals
+        .base
+        .filter(|_| !mutants::is(Bug::UnwrittenBatchNotHeld));
     let unknown = |reason: &str| Outcome::Unknown(reason.to_owned());
     let outcome = match (sql_commit, proposals.committed, proposals.discarded) {
         (SqlCommit::Done, Some(position), None) => Outcome::Committed(position.index),
-        (SqlCommit::Done, None, None) => Outcome::NothingWritten,
+        (SqlCommit::Done, None, None) => base.map_or(Outcome::NothingWritten, Outcome::DependsOn),
         (_, None, None) => Outcome::NotCommitted(not_committed("SQLite rolled back the batch")),
-        (_, None, Some(Discard::NotCommitted(reason))) => {
-            tracing::debug!(reason, "batch was not committed; rerouting its requests");
-            Outcome::NotCommitted(LeaderError::NotLeader)
-        }
-        (_, None, Some(Discard::Unknown(reason))) => Outcome::Unknown(reason),
+        (_, None, Some(discard)) => discard.into(),
         // Only a request that contains VACUUM can be partly committed.
         (_, Some(_), None) => unknown("only part of the request was committed"),
         (_, Some(_), Some(_)) => {

@@ -31,7 +31,7 @@ use crate::snapshot::SnapshotRegistry;
 use crate::watches::{DurableCheckpoint, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
-use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, disk_call};
+use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, Wait, disk_call};
 use raft_log::codec::encode_membership;
 use raft_log::log::Log;
 use runtime::config::DatabaseConfig;
@@ -144,11 +144,11 @@ impl<'a> Checkpointer<'a> {
     /// Takes one step. A failure fails the replica, and the step is never retried: the kernel
     /// reports a failed page write only once, so the next fsync would succeed without that page.
     fn step(&mut self, open: &mut Open) {
-        let started = Instant::now();
         let wal_bytes = self.watch_senders.db_stats.borrow().wal_bytes;
-        *self.health.disk.checkpoint_step.lock() = Some((started, wal_bytes));
+        *self.health.disk.checkpoint_step.lock() = Some((Instant::now(), wal_bytes));
         let result = self.try_step(open);
-        *self.health.disk.checkpoint_step.lock() = None;
+        let step = self.health.disk.checkpoint_step.lock().take();
+        let started = step.map_or_else(Instant::now, |(started, _)| started);
         let elapsed = started.elapsed();
         self.pinned_snapshots.record_checkpoint_time(elapsed);
         self.next = result.unwrap_or_else(|error| self.fail(&error));
@@ -215,7 +215,7 @@ impl<'a> Checkpointer<'a> {
         } else {
             SHORT_WAIT
         };
-        self.finish(open, &state, wait)
+        self.finish(open, wait)
     }
 
     /// Starts saving a record that covers the current WAL. No frame may be copied before it is
@@ -303,12 +303,12 @@ impl<'a> Checkpointer<'a> {
 
     /// The final step: copies the rest of the WAL and, if that succeeds, saves a record before any
     /// new write. Only then may the WAL restart.
-    fn finish(
-        &mut self,
-        open: &mut Open,
-        state: &AppliedLogState,
-        wait: Duration,
-    ) -> Result<Next, Error> {
+    fn finish(&mut self, open: &mut Open, wait: Duration) -> Result<Next, Error> {
+        // A decided commit must not wait for the syncs. The quorum's time is not the disk's.
+        let step = self.health.disk.checkpoint_step.lock().take();
+        open.database.settle(Wait::FOR_ALL);
+        *self.health.disk.checkpoint_step.lock() = step.map(|(_, bytes)| (Instant::now(), bytes));
+        let state = &self.applied_state.state();
         let Some(materialized) = state.fence.materialized() else {
             return Ok(Next::Idle);
         };
@@ -521,8 +521,7 @@ impl<'a> Checkpointer<'a> {
         if !has_disk_space(self.disk_space, &open.database) {
             return;
         }
-        let state = self.applied_state.state();
-        if let Err(error) = self.finish(open, &state, RECORD_WAIT) {
+        if let Err(error) = self.finish(open, RECORD_WAIT) {
             self.fail(&error);
         }
         self.recorder.wait();

@@ -1,8 +1,14 @@
 //! Runs an interactive transaction on the writer thread, across several requests.
 //!
 //! The transaction is an ordinary SQLite transaction on the write connection. Nothing of it reaches
-//! the WAL or the log before COMMIT, which passes the gate like the commit of a batch. Between its
-//! requests, the thread treats other jobs as follows:
+//! the WAL or the log before COMMIT, which passes the gate like the commit of a batch, and
+//! releases the lock without waiting for the quorum.
+//!
+//! A transaction can therefore begin on top of pending commits. The *page rule* keeps it from
+//! showing them: a result waits until the commits whose pages the transaction has read are
+//! published. If any pending commit is dropped, the transaction is rolled back.
+//!
+//! Between its requests, the thread treats other jobs as follows:
 //!
 //! | Job | Treatment |
 //! |---|---|
@@ -19,7 +25,8 @@ use super::storage::Storage;
 use crate::applied_state::AppliedStateTracker;
 use crate::gate::GateState;
 use crate::hold_timer::HoldTimer;
-use crate::in_flight::Discard;
+use crate::in_flight::InFlight;
+use crate::promise::{Discard, Promise, ProposalOutcome};
 use crate::repair::Repairs;
 use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache};
 use crate::settings::SettingsStore;
@@ -32,6 +39,7 @@ use crate::write::WriteQueue;
 use crate::write::batch::Begin;
 use crate::writer_thread::setup::WriterSetup;
 use mutants::{self, Bug};
+use pages::Wait;
 use raft_log::LeaderId;
 use runtime::counters::{Counters, NodeCounter};
 use sql::{
@@ -41,6 +49,7 @@ use sql::{
 /// The lock that reserves the write connection for one interactive transaction.
 pub(super) struct WriteLock<'a> {
     gate_state: &'a GateState,
+    in_flight: &'a InFlight,
     applied_state: &'a AppliedStateTracker,
     settings: &'a SettingsStore,
     reply_cache: &'a ReplyCache,
@@ -56,16 +65,31 @@ struct WriteLockHolder {
     /// The only leadership under which the transaction can commit.
     leader: LeaderId,
     queue: Arc<WriteQueue>,
+    /// The newest commit that was pending when it got the lock.
+    base: Option<Promise>,
     /// When it got the lock.
     since: Instant,
     state: SessionState,
     timer: HoldTimer,
 }
 
+impl WriteLockHolder {
+    fn has_lost_base(&self) -> bool {
+        self.base.as_ref().is_some_and(Promise::is_discarded)
+    }
+}
+
+/// How far the end of a transaction has come.
+enum End {
+    Final(Ending),
+    Pending(Promise),
+}
+
 impl<'a> WriteLock<'a> {
     pub(super) fn new(setup: &'a WriterSetup) -> Self {
         Self {
             gate_state: &setup.gate_state,
+            in_flight: &setup.in_flight,
             applied_state: &setup.applied_state,
             settings: &setup.settings,
             reply_cache: &setup.reply_cache,
@@ -89,7 +113,7 @@ impl<'a> WriteLock<'a> {
         holder.timer.record_pause(blocked.unwrap_or_default());
         if holder.transaction.ending().is_some() {
             self.release(storage);
-        } else if !holder.queue.leadership.is_leader(holder.leader) {
+        } else if !holder.queue.leadership.is_leader(holder.leader) || holder.has_lost_base() {
             self.abort(storage, lost(LEADER_CHANGED));
         } else if storage
             .get()
@@ -117,7 +141,11 @@ impl<'a> WriteLock<'a> {
         let (Some(holder), Some(open)) = (&self.holder, storage.get()) else {
             return;
         };
-        let Some(savepoints) = open.writer.savepoints_if_unwritten() else {
+        // A reader cannot see pending commits.
+        let savepoints = open.writer.savepoints_if_unwritten();
+        let Some(savepoints) =
+            savepoints.filter(|_| !self.in_flight.is_active() && !holder.has_lost_base())
+        else {
             return;
         };
         let reader = |slot| {
@@ -150,6 +178,10 @@ impl<'a> WriteLock<'a> {
         };
         let state = job.segment.state;
         let transaction = Arc::clone(&job.guard.transaction);
+        // The two checks below see only published commits.
+        if begin.resumed.is_some() || self.in_flight.has_key([transaction.id.commit_key().id]) {
+            open.database.settle(Wait::FOR_ALL);
+        }
         let latest = self.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
         if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
@@ -162,14 +194,17 @@ impl<'a> WriteLock<'a> {
             return;
         }
         let _ = open.database.take_corruption();
+        open.database.track_reads();
+        let base = self.in_flight.newest().map(|newest| newest.promise);
         let resumed = begin.resumed.map(|(savepoints, _)| (savepoints, &state));
         let begun = open
-            .writer
-            .begin_interactive(open.database.connection(), resumed);
+            .database
+            .execute(|sql| open.writer.begin_interactive(sql, resumed));
         self.holder = Some(WriteLockHolder {
             transaction,
             leader,
             queue,
+            base,
             since: Instant::now(),
             state,
             timer: begin.timer,
@@ -188,11 +223,10 @@ impl<'a> WriteLock<'a> {
         if holder.transaction.id != job.guard.transaction.id {
             return;
         }
-        let connection = open.database.connection();
         let cancel_token = &job.guard.cancel_token;
         let ran = open
-            .writer
-            .run_interactive(connection, &job.segment, cancel_token);
+            .database
+            .execute(|sql| open.writer.run_interactive(sql, &job.segment, cancel_token));
         if let Some(corruption) = open.database.take_corruption() {
             let reason = self.repairs.explain(corruption);
             return self.abort(storage, lost(&format!("it read a corrupt page ({reason})")));
@@ -203,30 +237,31 @@ impl<'a> WriteLock<'a> {
         };
         holder.state = progress.state;
         holder.timer.record_work(Duration::ZERO);
-        let ending = match progress.stop {
+        if progress.stop != Stop::Commit {
+            open.database.wait_for_reads();
+        }
+        let end = match progress.stop {
+            _ if holder.has_lost_base() => End::Final(Ending::Aborted(lost(LEADER_CHANGED))),
             Stop::Commit if cancel_token.begin_commit() => self.commit(storage, &job, &progress),
-            Stop::Commit => Ending::Aborted(cancelled()),
-            Stop::Rollback | Stop::Conflict(_) => Ending::RolledBack,
+            Stop::Commit => End::Final(Ending::Aborted(cancelled())),
+            Stop::Rollback | Stop::Conflict(_) => End::Final(Ending::RolledBack),
             _ => return job.finish(Ok(progress)),
         };
-        let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
-        job.guard.transaction.end(ending);
         storage.publish_stats();
-        if has_results {
-            job.finish(Ok(progress));
+        match end {
+            End::Final(ending) => conclude(job, progress, ending),
+            End::Pending(promise) => {
+                job.guard.transaction.await_decision();
+                promise.then(|outcome| conclude(job, progress, ending_of(&outcome)));
+            }
         }
         self.release(storage);
     }
 
     /// Commits the transaction together with the cached replies that make its COMMIT safe to retry.
-    fn commit(
-        &self,
-        storage: &mut Storage<'_>,
-        job: &TransactionJob,
-        progress: &Progress,
-    ) -> Ending {
+    fn commit(&self, storage: &mut Storage<'_>, job: &TransactionJob, progress: &Progress) -> End {
         let (Some(holder), Some(open)) = (&self.holder, storage.get_mut()) else {
-            return Ending::Aborted(cancelled());
+            return End::Final(Ending::Aborted(cancelled()));
         };
         let id = holder.transaction.id;
         let gate_state = self.gate_state;
@@ -243,21 +278,28 @@ impl<'a> WriteLock<'a> {
         let mut metadata = self
             .reply_cache
             .batch_metadata(cached.map(|(key, reply)| (key, false, reply)));
-        self.settings.annotate(&mut metadata, None);
+        gate_state.allow_pending(self.settings.annotate(&mut metadata, None));
         gate_state.annotate(metadata);
-        let committed = open.writer.commit_interactive(open.database.connection());
-        let outcome = gate_state.close();
+        let committed = open
+            .database
+            .execute(|sql| open.writer.commit_interactive(sql));
+        // Without a commit of its own, nothing else holds back the transaction's last results.
+        if gate_state.has_metadata() {
+            open.database.wait_for_reads();
+        }
         let client = holder.transaction.client.as_ref();
-        audit::schema_changes(&open.writer.take_schema_changes(), |_| client, &outcome);
-        match (committed, outcome.discarded) {
-            (_, Some(Discard::Unknown(_))) => Ending::Unknown,
-            (_, Some(Discard::NotCommitted(_))) => Ending::Aborted(lost(LEADER_CHANGED)),
+        let outcome = audit::close_batch(gate_state, open, |_| client);
+        if let Some(promise) = outcome.pending {
+            return End::Pending(promise);
+        }
+        End::Final(match (committed, outcome.discarded) {
+            (_, Some(discard)) => ending_of(&ProposalOutcome::Discard(discard)),
             (Ok(SqlCommit::Done), None) => Ending::Committed,
             (Ok(SqlCommit::Rejected { .. }), None) => {
                 Ending::Aborted(lost("SQLite could not commit it"))
             }
             (Err(error), None) => Ending::Aborted(error),
-        }
+        })
     }
 
     /// Rolls back the transaction that holds the write lock, if any.
@@ -277,6 +319,23 @@ impl<'a> WriteLock<'a> {
         if let Some(open) = storage.get_mut() {
             open.writer.end_interactive(open.database.connection());
         }
+    }
+}
+
+fn ending_of(outcome: &ProposalOutcome) -> Ending {
+    match outcome {
+        ProposalOutcome::Release(_) => Ending::Committed,
+        ProposalOutcome::Discard(Discard::Unknown(_)) => Ending::Unknown,
+        ProposalOutcome::Discard(Discard::NotCommitted(_)) => Ending::Aborted(lost(LEADER_CHANGED)),
+    }
+}
+
+/// Ends a transaction, and delivers its last results if they are valid.
+fn conclude(job: TransactionJob, progress: Progress, ending: Ending) {
+    let has_results = matches!(ending, Ending::Committed | Ending::RolledBack);
+    job.guard.transaction.end(ending);
+    if has_results {
+        job.finish(Ok(progress));
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::applied_state::AppliedStateTracker;
+use crate::commit_hint::CommitHint;
 use crate::disk_space::DiskSpace;
 use crate::gate::GateState;
 use crate::hash_chain::HashChain;
@@ -21,6 +22,7 @@ use sql::{ReadersOptions, WriterOptions};
 
 /// Lives on the writer thread's stack. Only constructors take it, to borrow what their type uses.
 pub(crate) struct WriterSetup {
+    pub(crate) commit_hint: Arc<parking_lot::Mutex<CommitHint>>,
     pub(crate) in_flight: Arc<InFlight>,
     pub(crate) gate_state: Arc<GateState>,
     pub(crate) applied_state: Arc<AppliedStateTracker>,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::applied_state::AppliedStateTracker;
+use crate::commit_hint::CommitHint;
 use crate::data_dir::rescue_dir;
 use crate::disk_space::DiskSpace;
 use crate::gate::{GateState, QuorumGate};
@@ -15,7 +16,7 @@ use crate::repair::Repairs;
 use crate::settings::SettingsStore;
 use crate::watches::{DatabaseStats, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
-use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock};
+use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock, Wait};
 use runtime::config::{CloseMode, DatabaseConfig};
 use runtime::counters::{Counters, NodeCounter};
 use runtime::error::Error;
@@ -27,6 +28,7 @@ use wal::PageNumber;
 pub(super) struct Storage<'a> {
     gate_state: &'a Arc<GateState>,
     applied_state: &'a AppliedStateTracker,
+    commit_hint: &'a Arc<parking_lot::Mutex<CommitHint>>,
     settings: &'a SettingsStore,
     hash_chain: &'a HashChain,
     health: &'a Arc<Health>,
@@ -75,6 +77,7 @@ impl<'a> Storage<'a> {
         let mut storage = Self {
             gate_state: &setup.gate_state,
             applied_state: &setup.applied_state,
+            commit_hint: &setup.commit_hint,
             settings: &setup.settings,
             hash_chain: &setup.hash_chain,
             health: &setup.health,
@@ -110,6 +113,11 @@ impl<'a> Storage<'a> {
         }
     }
 
+    /// See [`Database::settle`].
+    pub(super) fn settle(&self, wait: Wait) {
+        self.get().inspect(|open| open.database.settle(wait));
+    }
+
     /// See [`Writer::set_idle`].
     pub(super) fn set_idle(&mut self, is_idle: bool) {
         if let Some(open) = self.get_mut() {
@@ -117,18 +125,18 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Gives the next work a new connection, if an earlier request has changed the old one for good
-    /// and `is_case_sensitive` says that the work would not do the same.
+    /// Gives the next work a new connection, if the old one is bloated, or if an earlier request
+    /// has changed it for good and `is_case_sensitive` says that the work would not do the same.
     pub(super) fn renew_connection(&mut self, is_case_sensitive: impl FnOnce() -> bool) {
         let options = self.writer_options;
         if let Some(open) = self.get_mut()
-            && open.writer.has_replaced_like()
-            && !is_case_sensitive()
+            && (open.database.is_connection_bloated()
+                || (open.writer.has_replaced_like() && !is_case_sensitive()))
             && let Err(error) = open.database.replace_connection(|old, new| {
                 open.writer.move_to(old, new, options).map_err(Error::from)
             })
         {
-            tracing::warn!(%error, "cannot reopen the write connection; LIKE uses no index");
+            tracing::warn!(%error, "cannot reopen the write connection; writes may be slower");
         }
     }
 
@@ -262,16 +270,20 @@ impl<'a> Storage<'a> {
         hashes: PageHashes,
         page_check: &Arc<PageCheck>,
     ) -> Result<(), Error> {
-        let gate = QuorumGate(
-            Arc::clone(self.gate_state),
-            Arc::clone(self.health),
-            Arc::clone(self.disk_space),
-        );
-        let gate = Box::new(gate);
+        let gate = Box::new(QuorumGate {
+            gate_state: Arc::clone(self.gate_state),
+            health: Arc::clone(self.health),
+            disk_space: Arc::clone(self.disk_space),
+            commit_hint: Arc::clone(self.commit_hint),
+            db_stats: self.watch_senders.db_stats.clone(),
+        });
         let options = *self.database_options;
         let database = Database::open_with_page_check(options, lock, hashes, gate, page_check)?;
         let mut writer = Writer::new(database.connection(), self.writer_options)?;
         writer.set_page_check(page_check);
+        self.watch_senders
+            .publisher
+            .get_or_init(|| database.publisher());
         // Set the pragmas before the readers, because callers check the readers first.
         let _ = self.watch_senders.pragmas.set(writer.pragmas());
         let watched = Some(Arc::clone(page_check));

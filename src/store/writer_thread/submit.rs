@@ -131,6 +131,7 @@ impl<'a> SubmitRunner<'a> {
             false,
             &Reply::default(),
         )]));
+        open.writer.distrust_schema();
         let validated = open.database.commit_submitted(&pages, page_count, hash);
         let outcome = gate_state.close();
         validated?;

@@ -29,7 +29,7 @@ const WAL_WRITE: Fault = Fault {
 
 /// Log lines of the gate, the writer thread, the recorder and a task.
 const IN_GATE: &str = "waiting for the quorum";
-const ON_WRITER: &str = "SQLite has published the transaction";
+const ON_WRITER: &str = "published a commit";
 const ON_RECORDER: &str = "saving a checkpoint record";
 const IN_TASK: &str = "proposing a chunk";
 

@@ -6,6 +6,7 @@ use super::super::CheckpointError;
 use super::super::recorder::Requester;
 use super::super::storage::Open;
 use super::{Checkpointer, Drain, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
+use pages::Wait;
 use runtime::status::CheckpointResult;
 use runtime::timers::Polling;
 use wal::Position;
@@ -141,6 +142,7 @@ impl Checkpointer<'_> {
         } else {
             return;
         };
+        open.database.settle(Wait::FOR_ALL);
         let copied_bytes = |open: &Open| {
             let frames = open.database.backfilled().map_or(0, |now| now.backfilled);
             u64::from(frames) * u64::from(open.database.page_size().bytes())

@@ -13,15 +13,15 @@ use wal_tests::subprocess::simulated;
 
 use crate::in_flight::fixture::{assert_unknown, count, long_lease, others, three_nodes};
 
-/// Partitions the leader while one batch is in flight and a second is queued, commits `work` on the
-/// new leader, and heals the partition. Returns the old leader.
+/// Partitions the leader while one batch is in flight, and sends it a second after its lease has
+/// ended. Commits `work` on the new leader, and heals the partition. Returns the old leader.
 fn depose(cluster: &InProcessCluster, work: &[&str]) -> usize {
     let old = cluster.wait_leader();
     let sql = ["INSERT INTO t(v) VALUES('in flight')"];
     let in_flight =
         cluster.propose_without_quorum(old, &sql, |links| links.set_around(old, Rule::Cut));
-    let behind = cluster.begin(old, &["INSERT INTO t(v) VALUES('behind')"], WAIT_TIMEOUT);
     let new = cluster.wait_leader_other_than(old);
+    let behind = cluster.begin(old, &["INSERT INTO t(v) VALUES('behind')"], WAIT_TIMEOUT);
     for sql in work {
         let _ = cluster.commit(new, &[sql]);
     }
@@ -227,7 +227,7 @@ fn batch_executing_during_failover_commits_once() {
 /// Registers the SQL function `sleep(SECONDS)` on every connection of this process, because
 /// computation takes no simulated time.
 #[expect(unsafe_code, reason = "SQLite's extension API")]
-unsafe extern "C" fn register_sleep(
+pub(crate) unsafe extern "C" fn register_sleep(
     database: *mut ffi::sqlite3,
     error: *mut *mut c_char,
     _: *const ffi::sqlite3_api_routines,

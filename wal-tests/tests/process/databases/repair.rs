@@ -311,7 +311,7 @@ fn failure_on_a_thread_is_logged_with_the_name_of_its_database() {
     cluster.use_binary(env!("CARGO_BIN_EXE_node_with_faults").as_ref());
     restart(&mut cluster, &[0]);
     add(&cluster, "acme");
-    control(&cluster, 0, "panic SQLite has published the transaction").unwrap();
+    control(&cluster, 0, "panic published a commit").unwrap();
     let _ = client().execute_sql(&at(cluster.address(0), "acme"), "INSERT INTO t VALUES('x')");
     let message = "the database has failed";
     cluster.wait_log(0, message);
