@@ -4,6 +4,7 @@
 //! travels with each request, and is applied to whichever connection runs the next steps.
 
 pub(crate) mod control;
+mod plain_insert;
 mod pragmas;
 pub(crate) mod progress;
 pub(crate) mod replay;

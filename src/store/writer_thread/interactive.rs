@@ -6,7 +6,8 @@
 //!
 //! A transaction can therefore begin on top of pending commits. The *page rule* keeps it from
 //! showing them: a result waits until the commits whose pages the transaction has read are
-//! published. If any pending commit is dropped, the transaction is rolled back.
+//! published. Only the result of a plain INSERT does not. If any pending commit is dropped, the
+//! transaction is rolled back.
 //!
 //! Between its requests, the thread treats other jobs as follows:
 //!
@@ -237,7 +238,7 @@ impl<'a> WriteLock<'a> {
         };
         holder.state = progress.state;
         holder.timer.record_work(Duration::ZERO);
-        if progress.stop != Stop::Commit {
+        if progress.stop != Stop::Commit && !job.segment.has_only_inserted(&progress) {
             open.database.wait_for_reads();
         }
         let end = match progress.stop {

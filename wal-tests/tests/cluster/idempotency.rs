@@ -20,7 +20,7 @@ fn cluster() -> (InProcessCluster, usize) {
     (cluster, leader)
 }
 
-fn begin(cluster: &InProcessCluster, node: usize, name: &str, sql: &str) -> Pending {
+pub(crate) fn begin(cluster: &InProcessCluster, node: usize, name: &str, sql: &str) -> Pending {
     let write = SqlRequest::new(request(&[sql], RequestKind::Unified), WAIT_TIMEOUT);
     let key = Some(IdempotencyKey::new(
         None,

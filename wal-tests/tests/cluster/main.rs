@@ -26,6 +26,7 @@ mod members;
 mod named;
 mod no_leader;
 mod partition;
+mod pipeline;
 mod priority;
 mod reads;
 mod settings;
