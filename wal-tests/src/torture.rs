@@ -201,7 +201,7 @@ fn create_tables(plan: &Plan, cluster: &ProcessCluster) {
     }
     let first = [Variation::of(plan.seed).auto_vacuum];
     let statements =
-        serde_json::json!([&first, &SCHEMA[..], &[crate::transactions::TABLE]].concat());
+        serde_json::json!([&first, &SCHEMA[..], &crate::transactions::TABLES].concat());
     let outcome = cluster.client().execute(cluster.address(0), &statements);
     let _ = outcome.expect_success();
 }

@@ -23,9 +23,16 @@ use crate::workload::CommitStatus;
 
 pub use client::Client;
 
-/// Creates the workload's table. The elements of a list are separated by spaces.
-pub const TABLE: &str =
-    "CREATE TABLE transaction_list(key INTEGER PRIMARY KEY, elements TEXT NOT NULL)";
+/// Creates the workload's tables. The elements of a list are separated by spaces.
+///
+/// Consecutive keys are in different tables, and thus on different pages at any page size. On a
+/// shared page, every read would wait for all pending commits, which leaves the page rule untested.
+pub const TABLES: [&str; 4] = [
+    "CREATE TABLE transaction_list0(key INTEGER PRIMARY KEY, elements TEXT NOT NULL)",
+    "CREATE TABLE transaction_list1(key INTEGER PRIMARY KEY, elements TEXT NOT NULL)",
+    "CREATE TABLE transaction_list2(key INTEGER PRIMARY KEY, elements TEXT NOT NULL)",
+    "CREATE TABLE transaction_list3(key INTEGER PRIMARY KEY, elements TEXT NOT NULL)",
+];
 
 /// Carries the requests of one client.
 pub trait Transport {

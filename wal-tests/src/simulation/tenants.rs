@@ -17,7 +17,7 @@ use super::cluster::Cluster;
 use super::{threads, transactions, trial};
 use crate::in_process::{DatabaseSnapshot, read_snapshot, request};
 use crate::seed::Random;
-use crate::transactions::{TABLE, Workload};
+use crate::transactions::{TABLES, Workload};
 use crate::workload;
 
 /// What the tenants of a run exercised.
@@ -110,8 +110,8 @@ impl Tenant<'_> {
             })
         };
         let record = self.retry("create", create).await;
-        let tables = request(&[workload::TABLE, MARKS, TABLE], RequestKind::Execute);
-        let tables = SqlRequest::new(tables, ATTEMPT_TIMEOUT);
+        let tables = [&[workload::TABLE, MARKS][..], &TABLES].concat();
+        let tables = SqlRequest::new(request(&tables, RequestKind::Execute), ATTEMPT_TIMEOUT);
         let create_tables = |node| cluster.run(node, Some(record.uuid), tables.clone());
         self.retry("create tables", create_tables).await;
         self.count(|totals| totals.created += 1);

@@ -21,7 +21,7 @@ use crate::checker::liveness::{Liveness, Observation};
 use crate::consumers::Checked;
 use crate::in_process::{DatabaseSnapshot, request};
 use crate::seed::Random;
-use crate::transactions::{TABLE, Workload};
+use crate::transactions::{TABLES, Workload};
 use crate::variation::Variation;
 use crate::workload::CommitStatus;
 use crate::{checker, workload};
@@ -329,7 +329,8 @@ async fn begin(cluster: &Arc<Cluster>) -> bool {
     for node in 0..cluster.size() {
         cluster.start(node);
     }
-    let tables = [cluster.variation.auto_vacuum, workload::TABLE, MARKS, TABLE];
+    let first = [cluster.variation.auto_vacuum, workload::TABLE, MARKS];
+    let tables = [&first[..], &TABLES].concat();
     let begin = threads::elapsed();
     loop {
         let write = SqlRequest::new(

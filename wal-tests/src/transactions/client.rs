@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use sql::{Condition, Step, Term};
 
 use super::script::{Command, Generator, Move, Script};
-use super::{Reply, SendError, Transport, Workload, step};
+use super::{Reply, SendError, TABLES, Transport, Workload, step};
 use crate::checker::transactions::{Event, Lists, Transaction};
 use crate::seed::Random;
 use crate::workload::CommitStatus;
@@ -81,8 +81,10 @@ impl<T: Transport> Client<T> {
 
     /// Reads all lists with one statement. Returns `None` if the request fails.
     pub async fn read_all(&mut self) -> Option<Lists> {
-        let sql = "SELECT group_concat(key || elements, ',') FROM transaction_list";
-        let replies = self.exchange(&[step(sql)], Role::Single).await;
+        let selects = (0..TABLES.len() as u64).map(|key| format!("SELECT * FROM {}", table(key)));
+        let all = Vec::from_iter(selects).join(" UNION ALL ");
+        let sql = format!("SELECT group_concat(key || elements, ',') FROM ({all})");
+        let replies = self.exchange(&[step(&sql)], Role::Single).await;
         let Reply::Done(text) = &replies[0] else {
             return None;
         };
@@ -158,28 +160,29 @@ impl<T: Transport> Client<T> {
     }
 
     fn sql(&self, command: &Command) -> String {
-        let append = |rows: String| {
+        let append = |key: u64, rows: String| {
             format!(
-                "INSERT INTO transaction_list VALUES {rows} \
-                 ON CONFLICT DO UPDATE SET elements = elements || excluded.elements"
+                "INSERT INTO {} VALUES {rows} \
+                 ON CONFLICT DO UPDATE SET elements = elements || excluded.elements",
+                table(key)
             )
         };
         match (command, self.events.last()) {
             (Command::Begin(sql) | Command::Commit(sql), _) => (*sql).to_owned(),
             (Command::Rollback, _) => "ROLLBACK".to_owned(),
             (Command::Read(key), _) => {
-                format!("SELECT elements FROM transaction_list WHERE key = {key}")
+                format!("SELECT elements FROM {} WHERE key = {key}", table(*key))
             }
             (Command::Overwrite(key, element), Some(Event::Read(read, list))) if read == key => {
                 let elements = list.iter().chain([element]);
                 let text: String = elements.map(|element| format!(" {element}")).collect();
-                format!("REPLACE INTO transaction_list VALUES({key}, '{text}')")
+                format!("REPLACE INTO {} VALUES({key}, '{text}')", table(*key))
             }
             (Command::Append(key, element) | Command::Overwrite(key, element), _) => {
-                append(format!("({key}, ' {element}')"))
+                append(*key, format!("({key}, ' {element}')"))
             }
             (Command::Violate(key, element), _) => {
-                append(format!("({key}, ' {element}'), (-1, NULL)"))
+                append(*key, format!("({key}, ' {element}'), (-1, NULL)"))
             }
             (Command::Savepoint, _) => "SAVEPOINT nested".to_owned(),
             (Command::RollbackTo, _) => "ROLLBACK TO nested".to_owned(),
@@ -263,6 +266,11 @@ fn event(command: &Command, reply: &Reply, has_run: bool) -> Option<Event> {
         (Command::Release, _) if has_run => Some(Event::Release),
         _ => None,
     }
+}
+
+/// The name of the table that has the list with this key.
+fn table(key: u64) -> String {
+    format!("transaction_list{}", key % TABLES.len() as u64)
 }
 
 fn parse(list: &str) -> Vec<i64> {
