@@ -144,6 +144,14 @@ impl Summary {
         let counts = counts.filter(|((_, found), _)| *found == commit_status);
         counts.map(|(_, count)| count).sum()
     }
+
+    /// The number of committed transactions that spanned requests and were allowed to write.
+    #[must_use]
+    pub fn interactive_commits(&self) -> u64 {
+        let committed = |kind| self.transactions.get(&(kind, CommitStatus::Acknowledged));
+        let kinds = ["BEGIN", "BEGIN CONCURRENT", "BEGIN IMMEDIATE"];
+        kinds.into_iter().filter_map(committed).sum()
+    }
 }
 
 impl fmt::Display for Summary {

@@ -144,6 +144,7 @@ impl Report {
             count("databases created", tenants.created);
             count("databases deleted", tenants.deleted);
             count("acknowledged requests to them", tenants.requests);
+            count("interactive commits in them", tenants.transactions);
         }
         if let Some(mounts) = &self.mounts {
             count("commits on mounts", mounts.count(acknowledged));
@@ -220,6 +221,7 @@ impl Report {
                 ("databases created", it.created),
                 ("databases deleted", it.deleted),
                 ("acknowledged requests to them", it.requests),
+                ("interactive commits in them", it.transactions),
             ]
         });
         for (name, count) in rows.into_iter().chain(of_tenants) {

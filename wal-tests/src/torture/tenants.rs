@@ -2,7 +2,8 @@
 //! it sleeps, checks its history, deletes it, and starts again.
 //!
 //! No two databases share an operation ID, from which all written values derive. The checkers
-//! therefore report another database's data as a phantom or a wrong output.
+//! therefore report another database's data as a phantom or a wrong output. One more client of each
+//! database runs the [transaction workload](crate::transactions).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,12 +13,15 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::clients::Clients;
+use super::transactions::TransactionClients;
 use crate::client::{Client, Outcome, Snapshot};
 use crate::cluster::ProcessCluster;
 use crate::databases::{self, API, at};
 use crate::history::SCHEMA;
 use crate::scratch;
 use crate::seed::Random;
+use crate::transactions::TABLES;
+use crate::workload::CommitStatus;
 
 /// What the tenants did and found.
 #[derive(Clone, Debug, Default)]
@@ -28,6 +32,8 @@ pub struct TenantVerdict {
     pub deleted: u64,
     /// The acknowledged requests.
     pub requests: u64,
+    /// The interactive transactions that committed.
+    pub transactions: u64,
     /// What the checkers found.
     pub violations: Vec<String>,
 }
@@ -49,6 +55,7 @@ struct Life {
     name: String,
     record: Value,
     requests: usize,
+    transactions: u64,
     violations: Vec<String>,
 }
 
@@ -101,6 +108,7 @@ impl Tenants {
         for life in tenants.iter().flatten() {
             verdict.created += 1;
             verdict.requests += life.requests as u64;
+            verdict.transactions += life.transactions;
             let named = |what| format!("{}: {what}", life.name);
             verdict.violations.extend(life.violations.iter().map(named));
         }
@@ -163,14 +171,18 @@ impl Tenant {
         let (name, shared) = (self.name.clone(), Arc::clone(&self.shared));
         let first_id = (shared.next_id).fetch_add(IDS_PER_DATABASE, Ordering::Relaxed);
         let record = self.create(first_id);
-        let addresses = shared.addresses.iter().map(|it| at(it, &name)).collect();
+        let addresses = Vec::from_iter(shared.addresses.iter().map(|it| at(it, &name)));
+        let transactions = TransactionClients::start(1, &addresses, &mut self.random);
         let clients = Clients::start(2, addresses, first_id, &mut self.random);
         for _ in (0..bursts).take_while(|_| !shared.stop.load(Ordering::Relaxed)) {
             for (is_paused, millis_max) in [(false, 1000), (true, 4000)] {
                 clients.set_paused(is_paused);
+                transactions.set_paused(is_paused);
                 std::thread::sleep(Duration::from_millis(self.random.number_below(millis_max)));
             }
         }
+        let (summary, anomalies) = transactions.finish();
+        self.has_stray_request |= summary.count(CommitStatus::Unknown) > 0;
         let requests = clients.acknowledged();
         let (mut operations, queued, counters) = clients.stop();
         for (number, operation) in (0..).zip(&mut operations) {
@@ -179,7 +191,7 @@ impl Tenant {
         }
         let outcomes = operations.iter().map(|it| it.commit_status);
         let mut outcomes = outcomes.chain(queued.attempts.iter().map(|it| it.commit_status));
-        self.has_stray_request |= outcomes.any(|it| it == crate::workload::CommitStatus::Unknown);
+        self.has_stray_request |= outcomes.any(|it| it == CommitStatus::Unknown);
 
         let dir = scratch::in_memory();
         let file = dir.path().join("image.db");
@@ -187,10 +199,12 @@ impl Tenant {
         let database = rusqlite::Connection::open(file).expect("failed to open the snapshot");
         let mut violations = super::run_checkers(&database, operations, &queued).violations();
         violations.extend(counters.malformed);
+        violations.extend(anomalies.iter().map(|it| format!("transactions: {it:?}")));
         Life {
             name,
             record,
             requests,
+            transactions: summary.interactive_commits(),
             violations,
         }
     }
@@ -200,7 +214,7 @@ impl Tenant {
         let name = self.name.clone();
         self.change("POST", API, &json!({ "name": name }), 409);
         let owner = format!("CREATE TABLE owner AS SELECT {first_id}");
-        let schema = json!([&SCHEMA[..], &[owner.as_str()]].concat());
+        let schema = json!([&SCHEMA[..], &TABLES, &[owner.as_str()]].concat());
         let found = self.retry(|client, address| {
             // This fails as a whole if an earlier attempt has committed.
             let outcome = client.execute(&at(address, &name), &schema);

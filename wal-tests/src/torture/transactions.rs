@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use sql::{Step, Term};
@@ -25,11 +25,16 @@ pub(super) const FLAGS: [&str; 4] = [
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Long enough to cover an election and the queue for the write lock.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Faults may continue during the final read of a named database.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(180);
+/// Dead nodes refuse connections immediately, so a client that did not wait would loop busily.
+const RETRY_DELAY: Duration = Duration::from_millis(30);
 
 /// The running client threads.
 pub(super) struct TransactionClients {
     workload: Arc<Workload>,
     stop: Arc<AtomicBool>,
+    is_paused: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
     /// The client for the final read.
     reader: Client<Http>,
@@ -39,6 +44,7 @@ impl TransactionClients {
     pub(super) fn start(clients: usize, addresses: &[String], random: &mut Random) -> Self {
         let workload = Arc::new(Workload::new(IDLE_TIMEOUT, 5));
         let stop = Arc::new(AtomicBool::new(false));
+        let is_paused = Arc::new(AtomicBool::new(false));
         let mut new_client = || {
             let transport = Http {
                 addresses: addresses.to_vec(),
@@ -49,11 +55,13 @@ impl TransactionClients {
         };
         let start = |_| {
             let (mut client, stop) = (new_client(), Arc::clone(&stop));
+            let is_paused = Arc::clone(&is_paused);
             let work = async move {
                 while !stop.load(Ordering::Relaxed) {
-                    if client.transact().await.commit_status != CommitStatus::Acknowledged {
-                        // Dead nodes refuse connections immediately, so avoid a busy loop.
-                        tokio::time::sleep(Duration::from_millis(30)).await;
+                    if is_paused.load(Ordering::Relaxed)
+                        || client.transact().await.commit_status != CommitStatus::Acknowledged
+                    {
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             };
@@ -64,9 +72,15 @@ impl TransactionClients {
         Self {
             workload,
             stop,
+            is_paused,
             threads,
             reader,
         }
+    }
+
+    /// Sets whether the clients wait after their current transactions.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Transactions committed so far.
@@ -81,11 +95,14 @@ impl TransactionClients {
         for thread in self.threads {
             thread.join().expect("a client panicked");
         }
-        let last = (0..30).find_map(|_| block_on(self.reader.read_all()));
-        let anomalies = self
-            .workload
-            .check(&last.expect("failed to read the final lists"));
-        (self.workload.summary(), anomalies)
+        let deadline = Instant::now() + FINAL_READ_TIMEOUT;
+        loop {
+            if let Some(last) = block_on(self.reader.read_all()) {
+                return (self.workload.summary(), self.workload.check(&last));
+            }
+            assert!(Instant::now() < deadline, "failed to read the final lists");
+            std::thread::sleep(RETRY_DELAY);
+        }
     }
 }
 

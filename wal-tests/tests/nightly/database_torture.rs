@@ -30,5 +30,10 @@ fn databases_keep_their_histories_under_faults() {
     assert_eq!(report.violations(), [""; 0]);
     // Moves take long on a busy machine. The soak's summary has the total.
     assert!(report.faults.total() > 0);
-    assert!(report.tenants.unwrap().requests > 0);
+    let tenants = report.tenants.unwrap();
+    assert!(tenants.requests > 0);
+    assert!(
+        tenants.transactions > 0,
+        "no interactive transaction committed"
+    );
 }
