@@ -31,6 +31,7 @@ pub mod ports;
 #[cfg(target_os = "linux")]
 pub mod power_disk;
 pub mod process;
+pub mod queue_counts;
 pub mod raw;
 pub mod raw_socket;
 #[cfg(target_os = "linux")]

@@ -106,7 +106,8 @@ pub fn run(plan: &Plan) -> Report {
         TransactionClients::start(plan.transaction_clients, &cluster.addresses(), &mut random);
     let loads = !plan.schedule.has_mounts();
     let operator = Operator::start(&cluster.addresses(), loads, &mut random);
-    let mut nemesis = Nemesis::new(plan, cluster, network, disks, &clients, random.fork());
+    let all_clients = (&clients, &transactions);
+    let mut nemesis = Nemesis::new(plan, cluster, network, disks, all_clients, random.fork());
     nemesis.can_stall = can_stall;
     nemesis.mounts = mounts.as_mut();
     nemesis.run();

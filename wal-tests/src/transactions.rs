@@ -6,6 +6,9 @@
 //! request, or continue after an error. They resend COMMIT while its outcome is unknown, and
 //! sometimes discard its response in order to resend it. Any other error on COMMIT is recorded as a
 //! definite rollback.
+//!
+//! A *burst* is a series of clients that each run one transaction at the leader. They start at
+//! fixed times, so the queue of pending commits keeps growing after the leader is cut off.
 
 mod client;
 mod script;
@@ -19,9 +22,15 @@ use std::time::Duration;
 use sql::{Condition, Statement, Step, StepAction};
 
 use crate::checker::transactions::{Anomaly, Lists, Transaction, check};
+use crate::seed::Random;
 use crate::workload::CommitStatus;
 
 pub use client::Client;
+
+/// The number of clients in a burst.
+pub const BURST_CLIENTS: u32 = 20;
+/// The time between the starts of two clients of a burst.
+pub const BURST_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Creates the workload's tables. The elements of a list are separated by spaces.
 ///
@@ -171,6 +180,11 @@ impl fmt::Display for Summary {
         let mut errors = self.errors.iter();
         errors.try_for_each(|(error, count)| writeln!(f, "  {count:9}  {error}"))
     }
+}
+
+/// Draws the length of a phase of a fault that accompanies a burst. The burst outlasts two phases.
+pub fn draw_burst_phase(random: &mut Random) -> Duration {
+    BURST_INTERVAL * random.pick(&[3, 4, 5, 6, 7])
 }
 
 /// Builds an unconditional step that returns its rows.

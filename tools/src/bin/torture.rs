@@ -106,6 +106,17 @@ fn missing(report: &Report) -> Vec<String> {
         ("snapshots installed", totals.installs, minutes),
         ("log truncations", totals.truncations, minutes / 4),
         ("transactions discarded", totals.discarded, minutes / 4),
+        ("pipelined commits", totals.queues.pipelined, minutes),
+        (
+            "queues dropped wholly",
+            totals.queues.whole_drops(),
+            minutes / 15,
+        ),
+        (
+            "queues dropped partly",
+            totals.queues.partial_drops,
+            minutes / 15,
+        ),
         (
             "unknown outcomes",
             report.requests(CommitStatus::Unknown) as u64,

@@ -23,6 +23,7 @@ use super::threads::{self, DiskSpeed};
 use crate::consumers::Restores;
 use crate::files::Keep;
 use crate::in_process::{DatabaseSnapshot, read_snapshot, stage_count};
+use crate::queue_counts::QueueCounts;
 use crate::seed::Random;
 use crate::variation::Variation;
 
@@ -86,14 +87,17 @@ pub struct Counts {
     pub cut_off: u64,
     /// Transactions that were executed and then discarded.
     pub discarded: u64,
+    /// What happened to pending commits.
+    pub queues: QueueCounts,
 }
 
 impl Counts {
     fn add(&mut self, status: &NodeStatus, node: &Database) {
         let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
-        let installs = NodeCounter::SnapshotsInstalled;
-        self.installs += counters[runtime::counters::Counted::index(installs)].value;
+        let value = |counter| counters[runtime::counters::Counted::index(counter)].value;
+        self.installs += value(NodeCounter::SnapshotsInstalled);
+        self.queues.add(value);
         self.cut_off += status.log_cut_off;
         self.discarded += stage("Executed").saturating_sub(stage("Applied"));
     }

@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use runtime::requests::SqlRequest;
 use sql::RequestKind;
+use tokio::task::JoinHandle;
 
 use super::cluster::Cluster;
-use super::drill;
 use super::network::Link;
 use super::threads::{self, DiskSpeed};
+use super::{drill, transactions};
 use crate::checker::liveness::{commit_limit, draw_sync_delays};
 use crate::files::Keep;
 use crate::in_process::request;
 use crate::seed::Random;
+use crate::transactions::{Workload, draw_burst_phase};
 
 /// Injects faults into a cluster and heals them. The name comes from Jepsen.
 pub struct Nemesis {
@@ -26,6 +28,9 @@ pub struct Nemesis {
     /// Whether the only fault is a simultaneous power loss on all nodes.
     only_power: bool,
     has_drained: bool,
+    /// The workload that records the transactions of bursts.
+    workload: Arc<Workload>,
+    burst_clients: Vec<JoinHandle<()>>,
 }
 
 /// A kind of fault.
@@ -35,6 +40,8 @@ enum Fault {
     CrashOne,
     Cut,
     Isolate,
+    LoseCommits,
+    LoseLaterCommits,
     Delay,
     Hold,
     Lose,
@@ -60,7 +67,10 @@ const FAULTS: &[Fault] = &[
     Fault::Cut,
     Fault::Isolate,
     Fault::Isolate,
-    Fault::Isolate,
+    Fault::LoseCommits,
+    Fault::LoseCommits,
+    Fault::LoseLaterCommits,
+    Fault::LoseLaterCommits,
     Fault::Delay,
     Fault::Hold,
     Fault::Hold,
@@ -87,18 +97,29 @@ impl Nemesis {
     /// Creates a nemesis. If `only_power` is set, the only fault is a simultaneous power loss on
     /// all nodes.
     #[must_use]
-    pub fn new(cluster: Arc<Cluster>, random: Random, only_power: bool) -> Self {
+    pub fn new(
+        cluster: &Arc<Cluster>,
+        workload: &Arc<Workload>,
+        random: Random,
+        only_power: bool,
+    ) -> Self {
         Self {
-            cluster,
+            cluster: Arc::clone(cluster),
             random,
             faults: 0,
             drills: 0,
             only_power,
             has_drained: false,
+            workload: Arc::clone(workload),
+            burst_clients: Vec::new(),
         }
     }
 
     /// Injects faults until the simulated time reaches `until`, then heals the cluster.
+    ///
+    /// # Panics
+    ///
+    /// If a client of a burst has panicked.
     pub async fn run(&mut self, until: Duration) {
         while threads::elapsed() < until {
             // A move or a repair takes about a second, and the next fault should interrupt it.
@@ -120,8 +141,9 @@ impl Nemesis {
                 false => self.random.pick(FAULTS),
             };
             // Prefer the leader, whose failure has the largest effect.
+            let needs_leader = matches!(fault, Fault::LoseCommits | Fault::LoseLaterCommits);
             let node = match self.leader() {
-                Some(leader) if self.random.chance(50) => leader,
+                Some(leader) if needs_leader || self.random.chance(50) => leader,
                 _ => self.random.below(self.cluster.size()),
             };
             self.faults += 1;
@@ -135,6 +157,9 @@ impl Nemesis {
             }
         }
         self.heal();
+        for client in self.burst_clients.drain(..) {
+            client.await.expect("a client panicked");
+        }
     }
 
     fn leader(&self) -> Option<usize> {
@@ -182,6 +207,7 @@ impl Nemesis {
                 let most = self.random.pick(&[500, 3000, 10_000]);
                 self.wait(200, most).await;
             }
+            Fault::LoseCommits | Fault::LoseLaterCommits => self.lose_commits(fault, node).await,
             Fault::Delay => {
                 let longest = self.random.pick(&[20_000, 100_000, 400_000]);
                 network.change_around(node, |link| link.delay_micros = (1000, longest));
@@ -218,6 +244,28 @@ impl Nemesis {
                 self.wait(1, 2000).await;
             }
         }
+    }
+
+    /// Cuts the leader off during a burst, until the others have elected a new one. Unlike a crash,
+    /// this makes the leader drop its pending commits and continue with the same connections.
+    async fn lose_commits(&mut self, fault: Fault, leader: usize) {
+        let cluster = Arc::clone(&self.cluster);
+        let burst = transactions::start_burst(&cluster, leader, &self.workload, &mut self.random);
+        self.burst_clients.extend(burst);
+        tokio::time::sleep(draw_burst_phase(&mut self.random)).await;
+        if matches!(fault, Fault::LoseLaterCommits) {
+            // The first commits still arrive, but stay pending without their acknowledgements.
+            for other in (0..cluster.size()).filter(|other| *other != leader) {
+                cluster
+                    .network
+                    .change(other, leader, |link| link.is_cut = true);
+            }
+            tokio::time::sleep(draw_burst_phase(&mut self.random)).await;
+        }
+        cluster
+            .network
+            .change_around(leader, |link| link.is_cut = true);
+        self.wait(1500, 3000).await;
     }
 
     /// Slows down or hangs the disk of a node, or those of a majority. Some stalls outlast the

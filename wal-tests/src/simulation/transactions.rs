@@ -6,12 +6,13 @@ use std::time::Duration;
 use host::DatabaseId;
 use runtime::session::Session;
 use sql::{ErrorCode, Step, StepOutcome, StepResult, Value};
+use tokio::task::JoinHandle;
 
 use super::cluster::Cluster;
 use super::threads;
 use crate::in_process::session_request;
 use crate::seed::Random;
-use crate::transactions::{Client, Reply, SendError, Transport, Workload};
+use crate::transactions::{BURST_CLIENTS, Client, Reply, SendError, Transport, Workload};
 
 /// The nodes' idle timeout. It is short, so that ordinary writes outlast an abandoned transaction.
 pub const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -24,12 +25,30 @@ pub async fn work(
     mut random: Random,
     until: Duration,
 ) {
-    let mut client = client(&cluster, database, workload, &mut random);
+    let mut client = client(&cluster, database, None, workload, &mut random);
     while threads::elapsed() < until {
         let transaction = client.transact().await;
         cluster.events.record(&format!("{transaction:?}"));
         tokio::time::sleep(Duration::from_millis(random.number_below(400))).await;
     }
+}
+
+/// Starts a burst at the leader of the default database.
+pub(super) fn start_burst(
+    cluster: &Arc<Cluster>,
+    leader: usize,
+    workload: &Arc<Workload>,
+    random: &mut Random,
+) -> Vec<JoinHandle<()>> {
+    let start = |number| {
+        let mut client = client(cluster, None, Some(leader), Arc::clone(workload), random);
+        let events = Arc::clone(&cluster.events);
+        tokio::spawn(async move {
+            let transaction = client.transact_in_burst(number).await;
+            events.record(&format!("{transaction:?}"));
+        })
+    };
+    (0..BURST_CLIENTS).map(start).collect()
 }
 
 /// Reads the final lists and reports the anomalies in the history.
@@ -43,7 +62,7 @@ pub async fn check(
     workload: &Arc<Workload>,
     mut random: Random,
 ) -> Result<(), &'static str> {
-    let mut client = client(cluster, database, Arc::clone(workload), &mut random);
+    let mut client = client(cluster, database, None, Arc::clone(workload), &mut random);
     cluster.events.record(&workload.summary().to_string());
     for _ in 0..10 {
         if let Some(last) = client.read_all().await {
@@ -61,12 +80,14 @@ pub async fn check(
 fn client(
     cluster: &Arc<Cluster>,
     database: Option<DatabaseId>,
+    node: Option<usize>,
     workload: Arc<Workload>,
     random: &mut Random,
 ) -> Client<Direct> {
     let transport = Direct {
         cluster: Arc::clone(cluster),
         database,
+        node,
         random: random.fork(),
     };
     Client::new(workload, transport, random.fork())
@@ -76,6 +97,8 @@ fn client(
 struct Direct {
     cluster: Arc<Cluster>,
     database: Option<DatabaseId>,
+    /// The node that receives all requests. `None` selects a random one for each.
+    node: Option<usize>,
     random: Random,
 }
 
@@ -94,7 +117,7 @@ impl Transport for Direct {
         if running.is_empty() {
             return Err(SendError::NotSent);
         }
-        let node = self.random.pick(&running);
+        let node = self.node.unwrap_or_else(|| self.random.pick(&running));
         let session = Session::decode(&baton.encode()).expect("failed to decode a session");
         let timeout = Duration::from_millis(500 + self.random.number_below(4500));
         let request = session_request(session, steps.to_vec(), timeout);

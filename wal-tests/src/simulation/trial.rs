@@ -96,7 +96,7 @@ pub struct Metrics {
 impl Metrics {
     /// The name and value of each metric, in a fixed order.
     #[must_use]
-    pub fn all(&self) -> [(&'static str, u64); 29] {
+    pub fn all(&self) -> [(&'static str, u64); 33] {
         [
             ("faults", self.faults),
             ("drills", self.drills),
@@ -107,6 +107,10 @@ impl Metrics {
             ("installs", self.counts.installs),
             ("truncated", self.counts.cut_off),
             ("discarded", self.counts.discarded),
+            ("pipelined", self.counts.queues.pipelined),
+            ("dropped commits", self.counts.queues.dropped_commits),
+            ("whole drops", self.counts.queues.whole_drops()),
+            ("partial drops", self.counts.queues.partial_drops),
             ("acknowledged", self.counters.acknowledged),
             ("rejected", self.counters.rejected),
             ("unknown", self.counters.unknown),
@@ -195,8 +199,8 @@ pub fn run(plan: Plan, dir: &Path) -> Verdict {
 async fn trial(plan: Plan, cluster: Arc<Cluster>, mut random: Random) -> Metrics {
     let ledger = Arc::new(Mutex::new(Ledger::new(CLIENTS)));
     let watch = tokio::spawn(watch(Arc::clone(&cluster)));
-    let mut nemesis = Nemesis::new(Arc::clone(&cluster), random.fork(), plan.disks_lie);
     let workload = Arc::new(Workload::new(transactions::IDLE_TIMEOUT, 15));
+    let mut nemesis = Nemesis::new(&cluster, &workload, random.fork(), plan.disks_lie);
     let mut tenants = tenants::Totals::default();
     let (mut checked, mut outages, mut maintained) = (Checked::default(), 0, 0);
     if begin(&cluster).await {

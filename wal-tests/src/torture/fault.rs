@@ -21,6 +21,12 @@ pub enum Fault {
     Isolate,
     /// Partitions the leader from all other nodes.
     IsolateLeader,
+    /// Partitions the leader during a burst of transactions, so that its last commits reach no
+    /// node. The leader survives, and must drop them.
+    LoseCommits,
+    /// The same, but the first of those commits still arrive, and only their acknowledgements are
+    /// lost.
+    LoseLaterCommits,
     /// Partitions the cluster into two groups.
     Halves,
     /// Cuts the link between two nodes, which both still reach the others.
@@ -98,7 +104,7 @@ impl Fault {
     ];
 
     /// All faults of the cluster.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 38] = [
         Self::Kill,
         Self::KillAll,
         Self::KillLeader,
@@ -108,6 +114,8 @@ impl Fault {
         Self::PauseLeader,
         Self::Isolate,
         Self::IsolateLeader,
+        Self::LoseCommits,
+        Self::LoseLaterCommits,
         Self::Halves,
         Self::Bridge,
         Self::Deaf,
@@ -226,6 +234,12 @@ impl Fault {
         matches!(
             self,
             Self::KillLeader | Self::PauseLeader | Self::IsolateLeader | Self::DiskHungLeader
-        )
+        ) || self.loses_commits()
+    }
+
+    /// Returns whether the fault makes the leader drop pending commits.
+    #[must_use]
+    pub fn loses_commits(self) -> bool {
+        matches!(self, Self::LoseCommits | Self::LoseLaterCommits)
     }
 }

@@ -17,6 +17,7 @@ use super::clients::Clients;
 use super::disks::{self, Disks};
 use super::fault::Fault;
 use super::mounts::Mounts;
+use super::transactions::TransactionClients;
 use crate::checker::liveness::{Liveness, Observation, commit_limit, draw_sync_delays};
 use crate::client::{Client, Outcome};
 use crate::cluster::ProcessCluster;
@@ -25,6 +26,7 @@ use crate::links::Rule;
 use crate::network::{LinkConditions, Network};
 use crate::seed::Random;
 use crate::stalling_disk::{Calls, Stall};
+use crate::transactions::draw_burst_phase;
 
 /// A record of the injected faults.
 #[derive(Clone, Debug, Default)]
@@ -55,6 +57,7 @@ pub(super) struct Nemesis<'a> {
     disks: Disks,
     starts: Arc<Vec<AtomicU32>>,
     clients: &'a Clients,
+    transactions: &'a TransactionClients,
     random: Random,
     /// A client with a short timeout. A node that does not respond in time counts as unavailable.
     client: Client,
@@ -104,7 +107,7 @@ impl<'a> Nemesis<'a> {
         cluster: ProcessCluster,
         network: Network,
         disks: Disks,
-        clients: &'a Clients,
+        (clients, transactions): (&'a Clients, &'a TransactionClients),
         random: Random,
     ) -> Self {
         Self {
@@ -116,6 +119,7 @@ impl<'a> Nemesis<'a> {
             disks,
             starts: clients.starts(),
             clients,
+            transactions,
             random,
             client: Client::new(Duration::from_secs(2)),
             links: Vec::new(),
@@ -216,7 +220,8 @@ impl<'a> Nemesis<'a> {
         if faults.is_empty() {
             return None;
         }
-        let fault = self.random.pick(faults);
+        let due = self.due_loss_of_commits();
+        let fault = due.unwrap_or_else(|| self.random.pick(faults));
         let nodes = self.states.len();
         let node = if fault.targets_leader() {
             self.cluster.leader()?
@@ -240,6 +245,15 @@ impl<'a> Nemesis<'a> {
         possible.then_some((fault, node))
     }
 
+    /// A fault that loses commits, if it has been too rare and all nodes are available. Left to
+    /// chance, it would occur only a few times in hundreds of faults.
+    fn due_loss_of_commits(&self) -> Option<Fault> {
+        let due = self.injected.total() / FAULTS_PER_LOSS;
+        let is_rare = |fault: &Fault| self.injected.events.get(fault).unwrap_or(&0) < &due;
+        let mut faults = self.plan.schedule.faults().iter().copied();
+        faults.find(|fault| fault.loses_commits() && is_rare(fault) && self.out() == 0)
+    }
+
     /// The number of unavailable nodes.
     fn out(&self) -> usize {
         let out = |&node: &usize| self.states[node] != State::Up || self.is_cut_off(node);
@@ -254,8 +268,7 @@ impl<'a> Nemesis<'a> {
         let until = Instant::now() + self.plan.schedule.length(&mut self.random);
         if fault.is_link_fault() {
             self.inject_link_fault(fault, node, until);
-            self.count(fault);
-            return;
+            return self.count(fault);
         }
         let done = match fault {
             Fault::Kill | Fault::KillLeader => {
@@ -316,12 +329,27 @@ impl<'a> Nemesis<'a> {
                 self.client.post(address, "/snapshot", "", b"").is_ok()
             }
             Fault::SlowFailover => self.links.is_empty() && self.fail_over_slowly(),
+            _ if fault.loses_commits() => self.lose_commits(fault, node),
             _ if fault.stalls_disk() => self.stall(fault, node),
             _ => self.inject_mount_fault(fault, until),
         };
         if done {
             self.count(fault);
         }
+    }
+
+    /// Cuts the leader off during a burst, for long enough that the others elect a new one.
+    fn lose_commits(&mut self, fault: Fault, leader: usize) -> bool {
+        let until = Instant::now() + ELECTION_TIME;
+        self.transactions
+            .start_burst(self.cluster.address(leader), &mut self.random);
+        std::thread::sleep(draw_burst_phase(&mut self.random));
+        if fault == Fault::LoseLaterCommits {
+            self.inject_link_fault(Fault::Deaf, leader, until);
+            std::thread::sleep(draw_burst_phase(&mut self.random));
+        }
+        self.inject_link_fault(Fault::Isolate, leader, until);
+        true
     }
 
     fn inject_mount_fault(&mut self, fault: Fault, until: Instant) -> bool {
@@ -737,6 +765,12 @@ const TICK: Duration = Duration::from_millis(20);
 
 /// How long a flapping link stays in each state.
 const FLAP_MILLIS: u128 = 120;
+
+/// Each fault that loses commits occurs about once in this many faults, or more often.
+const FAULTS_PER_LOSS: usize = 25;
+
+/// The time in which a majority usually replaces a leader that it cannot reach.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
 
 /// The time allowed for the cluster to recover at the end.
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -137,6 +137,8 @@ impl Report {
             "committed transactions",
             self.transactions.count(acknowledged),
         );
+        count("queues dropped wholly", self.totals.queues.whole_drops());
+        count("queues dropped partly", self.totals.queues.partial_drops);
         if let Some(checked) = self.consumers {
             checked.count(test);
         }
@@ -211,6 +213,10 @@ impl Report {
             ("snapshots installed", totals.installs),
             ("log entries truncated", totals.truncations),
             ("transactions discarded", totals.discarded),
+            ("pipelined commits", totals.queues.pipelined),
+            ("pending commits dropped", totals.queues.dropped_commits),
+            ("queues dropped wholly", totals.queues.whole_drops()),
+            ("queues dropped partly", totals.queues.partial_drops),
             ("corrupt pages detected", totals.corrupt),
             ("corrupt pages repaired", totals.repaired),
             ("checkpoints", totals.checkpoints),

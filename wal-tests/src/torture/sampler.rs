@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use runtime::counters::{Counted as _, NodeCounter};
 use serde_json::Value;
 
 use crate::client::Client;
+use crate::queue_counts::QueueCounts;
 
 /// A running sampler.
 pub(super) struct Sampler {
@@ -27,6 +29,8 @@ pub struct NodeTotals {
     pub truncations: u64,
     /// Transactions that were executed and then discarded.
     pub discarded: u64,
+    /// What happened to pending commits.
+    pub queues: QueueCounts,
     /// Corrupt pages detected.
     pub corrupt: u64,
     /// Corrupt pages repaired.
@@ -38,7 +42,7 @@ pub struct NodeTotals {
 }
 
 /// The last sample of one process.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 struct Last {
     installs: u64,
     truncations: u64,
@@ -46,6 +50,8 @@ struct Last {
     corrupt: u64,
     repaired: u64,
     checkpoints: u64,
+    /// The response of `/debug/vars`.
+    variables: Value,
 }
 
 impl Sampler {
@@ -109,15 +115,24 @@ fn look(
     last.truncations = number(&ours["log_truncated_entries"]);
     last.corrupt = number(&ours["repair"]["found"]);
     last.repaired = number(&ours["repair"]["repaired"]);
+    last.variables = variables;
 }
 
 fn sum(processes: &BTreeMap<(usize, u64), Last>, elections: usize) -> NodeTotals {
     let total = |of: fn(&Last) -> u64| processes.values().map(of).sum();
+    let mut queues = QueueCounts::default();
+    for last in processes.values() {
+        queues.add(|counter| {
+            let (map, name, _) = NodeCounter::NAMES[counter.index()];
+            last.variables[map][name].as_u64().unwrap_or(0)
+        });
+    }
     NodeTotals {
         elections,
         installs: total(|last| last.installs),
         truncations: total(|last| last.truncations),
         discarded: total(|last| last.discarded),
+        queues,
         corrupt: total(|last| last.corrupt),
         repaired: total(|last| last.repaired),
         checkpoints: total(|last| last.checkpoints),

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::fault::Fault::{
     self, Bridge, ClientsCut, ClientsLossy, Corrupt, Deaf, DiskFull, DiskHung, DiskHungAll,
     DiskHungLeader, DiskSlow, Duplicate, Flap, FlipDatabase, FlipFile, FlipLog, Halves, Isolate,
-    IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, Lossy,
-    MemoryPressure, Mute, Narrow, Pause, PauseLeader, PauseMount, PauseProgram, Reorder, Replace,
-    Slow, SlowFailover, Snapshot, Stop, StopAll, Transfer, Wipe,
+    IsolateLeader, IsolateMount, Kill, KillAll, KillLeader, KillMount, KillProgram, LoseCommits,
+    LoseLaterCommits, Lossy, MemoryPressure, Mute, Narrow, Pause, PauseLeader, PauseMount,
+    PauseProgram, Reorder, Replace, Slow, SlowFailover, Snapshot, Stop, StopAll, Transfer, Wipe,
 };
 use crate::seed::Random;
 
@@ -150,6 +150,8 @@ const TABLE: [(&str, &[Fault]); 13] = [
         &[
             Isolate,
             IsolateLeader,
+            LoseCommits,
+            LoseLaterCommits,
             Halves,
             Bridge,
             Deaf,
@@ -217,6 +219,8 @@ const TABLE: [(&str, &[Fault]); 13] = [
             PauseLeader,
             Isolate,
             IsolateLeader,
+            LoseCommits,
+            LoseLaterCommits,
             Bridge,
             Deaf,
             Mute,

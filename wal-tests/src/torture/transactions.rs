@@ -1,5 +1,6 @@
 //! Runs the [transaction workload](crate::transactions) over libSQL's protocol.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -11,7 +12,7 @@ use sql::{Step, Term};
 use crate::checker::transactions::Anomaly;
 use crate::hrana::{self, Error, Rows, Stream};
 use crate::seed::Random;
-use crate::transactions::{Client, Reply, SendError, Summary, Transport, Workload};
+use crate::transactions::{BURST_CLIENTS, Client, Reply, SendError, Summary, Transport, Workload};
 use crate::workload::CommitStatus;
 
 /// Short limits, so that an abandoned transaction does not stall the run. The first is
@@ -35,7 +36,7 @@ pub(super) struct TransactionClients {
     workload: Arc<Workload>,
     stop: Arc<AtomicBool>,
     is_paused: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
+    threads: RefCell<Vec<JoinHandle<()>>>,
     /// The client for the final read.
     reader: Client<Http>,
 }
@@ -45,16 +46,8 @@ impl TransactionClients {
         let workload = Arc::new(Workload::new(IDLE_TIMEOUT, 5));
         let stop = Arc::new(AtomicBool::new(false));
         let is_paused = Arc::new(AtomicBool::new(false));
-        let mut new_client = || {
-            let transport = Http {
-                addresses: addresses.to_vec(),
-                stream: Stream::new().with_timeout(REQUEST_TIMEOUT),
-                random: random.fork(),
-            };
-            Client::new(Arc::clone(&workload), transport, random.fork())
-        };
         let start = |_| {
-            let (mut client, stop) = (new_client(), Arc::clone(&stop));
+            let (mut client, stop) = (client(&workload, addresses, random), Arc::clone(&stop));
             let is_paused = Arc::clone(&is_paused);
             let work = async move {
                 while !stop.load(Ordering::Relaxed) {
@@ -67,8 +60,8 @@ impl TransactionClients {
             };
             std::thread::spawn(move || block_on(work))
         };
-        let threads = (0..clients).map(start).collect();
-        let reader = new_client();
+        let threads = RefCell::new((0..clients).map(start).collect());
+        let reader = client(&workload, addresses, random);
         Self {
             workload,
             stop,
@@ -76,6 +69,17 @@ impl TransactionClients {
             threads,
             reader,
         }
+    }
+
+    /// Starts a burst at the leader with this address.
+    pub(super) fn start_burst(&self, leader: &str, random: &mut Random) {
+        let start = |number| {
+            let mut client = client(&self.workload, &[leader.to_owned()], random);
+            std::thread::spawn(move || drop(block_on(client.transact_in_burst(number))))
+        };
+        self.threads
+            .borrow_mut()
+            .extend((0..BURST_CLIENTS).map(start));
     }
 
     /// Sets whether the clients wait after their current transactions.
@@ -92,7 +96,7 @@ impl TransactionClients {
     /// history.
     pub(super) fn finish(mut self) -> (Summary, Vec<Anomaly>) {
         self.stop.store(true, Ordering::Relaxed);
-        for thread in self.threads {
+        for thread in self.threads.take() {
             thread.join().expect("a client panicked");
         }
         let deadline = Instant::now() + FINAL_READ_TIMEOUT;
@@ -104,6 +108,15 @@ impl TransactionClients {
             std::thread::sleep(RETRY_DELAY);
         }
     }
+}
+
+fn client(workload: &Arc<Workload>, addresses: &[String], random: &mut Random) -> Client<Http> {
+    let transport = Http {
+        addresses: addresses.to_vec(),
+        stream: Stream::new().with_timeout(REQUEST_TIMEOUT),
+        random: random.fork(),
+    };
+    Client::new(Arc::clone(workload), transport, random.fork())
 }
 
 /// Runs a client on a runtime of its own, which its requests may block.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use sql::{Condition, Step, Term};
 
 use super::script::{Command, Generator, Move, Script};
-use super::{Reply, SendError, TABLES, Transport, Workload, step};
+use super::{BURST_INTERVAL, Reply, SendError, TABLES, Transport, Workload, step};
 use crate::checker::transactions::{Event, Lists, Transaction};
 use crate::seed::Random;
 use crate::workload::CommitStatus;
@@ -47,13 +47,27 @@ impl<T: Transport> Client<T> {
 
     /// Runs and records one random transaction, and returns the record.
     pub async fn transact(&mut self) -> Transaction {
+        self.run_script(false).await
+    }
+
+    /// Like [`Self::transact`], as the client with this number in a burst that starts now.
+    pub async fn transact_in_burst(&mut self, number: u32) -> Transaction {
+        tokio::time::sleep(BURST_INTERVAL * number).await;
+        self.run_script(true).await
+    }
+
+    async fn run_script(&mut self, is_in_burst: bool) -> Transaction {
         let id = self.workload.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut generator = Generator {
             id,
             workload: &self.workload,
             random: &mut self.random,
         };
-        let (kind, script) = generator.script();
+        let (kind, script) = if is_in_burst {
+            generator.burst_script()
+        } else {
+            generator.script()
+        };
         let begun = self.workload.now();
         let commit_status = match script {
             Script::Single(commands) => self.commit(&commands, Role::Single).await,

@@ -87,6 +87,18 @@ impl Generator<'_> {
         }
     }
 
+    /// Returns a script for a client of a burst, and the name of its kind. A single write joins the
+    /// pending commits, and a read that was waiting for the lock may meet their pages.
+    pub(super) fn burst_script(&mut self) -> (&'static str, Script) {
+        let (key, element) = (self.key(), self.element(0));
+        if self.random.chance(30) {
+            let body = vec![Command::Read(key), Command::Overwrite(key, element)];
+            return self.interactive("BEGIN IMMEDIATE", "COMMIT", body);
+        }
+        let append = Command::Append(key, element);
+        ("autocommit write", Script::Single(vec![append]))
+    }
+
     /// Picks a key from a small window that slides, so that transactions conflict and lists stay
     /// short.
     fn key(&mut self) -> u64 {

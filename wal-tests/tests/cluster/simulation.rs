@@ -112,6 +112,7 @@ fn clusters_preserve_invariants_under_faults() {
     assert!(metric(&text, "transactions") * 60 > 50 * seconds);
     assert!(metric(&text, "resent commits") > 0);
     assert!(metric(&text, "maintained") > 0);
+    assert_queues_were_exercised(&text, seconds);
     if seeds >= FULL_COVERAGE_SEEDS && seconds_each >= 60 {
         for what in [
             "drills",
@@ -123,6 +124,30 @@ fn clusters_preserve_invariants_under_faults() {
         ] {
             assert!(metric(&text, what) > 0, "no `{what}` event occurred");
         }
+    }
+}
+
+/// Leaders must have had several pending commits, and must have dropped all and only some of them.
+fn assert_queues_were_exercised(text: &str, seconds: u64) {
+    let [pipelined, dropped, whole, partial] = [
+        ("pipelined", "pipelined commits"),
+        ("dropped commits", "pending commits dropped"),
+        ("whole drops", "queues dropped wholly"),
+        ("partial drops", "queues dropped partly"),
+    ]
+    .map(|(name, what)| {
+        count(&format!("Simulation: {what}"), metric(text, name));
+        metric(text, name)
+    });
+    // One seed may have only crashes, and a busy machine runs few seeds.
+    assert!(
+        pipelined > 0 || seconds < 180,
+        "no queue was deeper than one"
+    );
+    if seconds >= DROP_COVERAGE_SECONDS {
+        assert!(whole > 0, "no queue was dropped wholly");
+        assert!(partial > 0, "no queue was dropped partly");
+        assert!(dropped > whole + partial, "no drop had several commits");
     }
 }
 
@@ -210,3 +235,5 @@ const REGRESSION_RUNS: [&[&str]; 4] = [
 ];
 /// The number of one-minute seeds after which every kind of event is expected to have occurred.
 const FULL_COVERAGE_SEEDS: u64 = 20;
+/// The seconds of faults, summed over all seeds, after which both kinds of drop are expected.
+const DROP_COVERAGE_SECONDS: u64 = 600;

@@ -12,6 +12,9 @@ use wal_tests::workload::CommitStatus;
 
 use crate::porcupine;
 
+/// The number of faults after which leaders are expected to have dropped queues wholly and partly.
+const DROP_COVERAGE_FAULTS: usize = 300;
+
 pub(crate) fn setting(name: &str, default: usize) -> usize {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
@@ -62,6 +65,16 @@ fn invariants_hold_under_all_faults() {
     assert!(report.verdicts.set_reads >= 20);
     assert!(report.transactions.count(CommitStatus::Acknowledged) > 0);
     assert!(report.consumers.unwrap().events >= 100, "change events");
+    let queues = report.totals.queues;
+    assert!(queues.pipelined > 0, "no queue was deeper than one");
+    if report.faults.total() >= DROP_COVERAGE_FAULTS {
+        assert!(queues.whole_drops() > 0, "no queue was dropped wholly");
+        assert!(queues.partial_drops > 0, "no queue was dropped partly");
+        assert!(
+            queues.dropped_commits > queues.drops,
+            "no drop had several commits"
+        );
+    }
 }
 
 /// Few kills and no partitions, so that the other nodes stay healthy for long enough to check liveness.
