@@ -15,6 +15,8 @@ pub enum Orm {
     Save,
     /// Inserts a row with a UUID as its key.
     SaveUuid,
+    /// Reads a random account, and then updates it.
+    Edit,
     /// Reads one account, updates two, and inserts a row with a UUID as its key.
     Transfer,
     /// Reads and then updates the same row as all other clients.
@@ -38,6 +40,10 @@ impl Orm {
         match self {
             Self::Save => &["INSERT INTO bench_log(name, n) VALUES('saved', :a) RETURNING id"],
             Self::SaveUuid => &["INSERT INTO bench_uuids VALUES(:uuid, :a)"],
+            Self::Edit => &[
+                "SELECT n FROM bench_rows WHERE id = :a",
+                "UPDATE bench_rows SET n = n + 1 WHERE id = :a",
+            ],
             Self::Transfer => &[
                 "SELECT n FROM bench_rows WHERE id = :a",
                 "UPDATE bench_rows SET n = n - 1 WHERE id = :a",
@@ -54,6 +60,7 @@ impl Orm {
         match self {
             Self::Save => "SELECT count(*) FROM bench_log",
             Self::SaveUuid => "SELECT count(*) FROM bench_uuids",
+            Self::Edit => "SELECT sum(n - id) FROM bench_rows",
             Self::Transfer => {
                 "SELECT count(*) + (SELECT sum(n - id) FROM bench_rows) FROM bench_transfers"
             }

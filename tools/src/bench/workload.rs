@@ -61,7 +61,7 @@ pub enum Level {
 
 impl Workload {
     /// All workloads with their names.
-    pub const ALL: [(Self, &'static str); 29] = [
+    pub const ALL: [(Self, &'static str); 31] = [
         (Self::Insert, "insert"),
         (Self::Batch, "batch"),
         (Self::Update, "update"),
@@ -81,6 +81,8 @@ impl Workload {
         (Self::Concurrent(Orm::Save), "save-concurrent"),
         (Self::Locked(Orm::SaveUuid), "save-uuid"),
         (Self::Concurrent(Orm::SaveUuid), "save-uuid-concurrent"),
+        (Self::Locked(Orm::Edit), "edit"),
+        (Self::Concurrent(Orm::Edit), "edit-concurrent"),
         (Self::Locked(Orm::Transfer), "transfer"),
         (Self::Concurrent(Orm::Transfer), "transfer-concurrent"),
         (Self::Locked(Orm::HotRow), "hot-row"),

@@ -124,7 +124,7 @@ struct Compare {
 struct LoadOptions {
     /// insert, batch, update, update-indexed, read-none, read-weak, read-linearizable, read-strong,
     /// scan, mixed, large, hrana-insert, hrana-read, tpcb-interactive, tpcb-batch, save,
-    /// save-uuid, transfer or hot-row. The last four can end in -concurrent.
+    /// save-uuid, edit, transfer or hot-row. The last five can end in -concurrent.
     #[arg(long, default_value = "insert", value_parser = Workload::named)]
     workload: Workload,
     #[arg(long, default_value_t = 64)]
