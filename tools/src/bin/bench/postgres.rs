@@ -10,7 +10,7 @@ use std::time::Duration;
 use check::scratch::Scratch;
 use tools::BoxError;
 use tools::bench::orm;
-use tools::bench::{Load, Measurement, Workload};
+use tools::bench::{Load, Measurement, Rate, Workload};
 use wal_tests::{ports, scratch};
 
 use super::zones::{ACCOUNTS, Delays};
@@ -19,7 +19,7 @@ use super::zones::{ACCOUNTS, Delays};
 pub(crate) struct Postgres {
     bin_dir: PathBuf,
     dir: scratch::Dir,
-    /// The port of the proxy in front of the primary.
+    /// The port at which clients reach the primary.
     port: u16,
     preload: PathBuf,
     standbys: Vec<String>,
@@ -39,6 +39,8 @@ impl Postgres {
         if is_root {
             chown(dir.path(), Some(NOBODY), Some(NOBODY))?;
         }
+        let primary = format!("127.0.0.1:{}", ports[0]);
+        let standby_port = format!("--port={}", delays.node_proxy(&primary)?.port());
         let this = Self {
             bin_dir: bin_dir.canonicalize().map_err(|error| {
                 format!(
@@ -48,7 +50,7 @@ impl Postgres {
             })?,
             preload: delays.build_sync_library(dir.path())?,
             dir,
-            port: delays.proxy(&format!("127.0.0.1:{}", ports[0]))?.port(),
+            port: delays.client_proxy(&primary)?.port(),
             standbys: (1..=standbys).map(|it| format!("standby{it}")).collect(),
             is_root,
         };
@@ -67,6 +69,7 @@ impl Postgres {
             let arguments = [
                 "-D",
                 name,
+                &standby_port,
                 "--write-recovery-conf",
                 "--checkpoint=fast",
                 "--no-sync",
@@ -111,7 +114,8 @@ impl Postgres {
         )
     }
 
-    /// Runs the equivalent of a load with pgbench, and evaluates its transaction log.
+    /// Runs the equivalent of a load with pgbench, and evaluates its transaction log. The
+    /// arrivals of an open loop are always random.
     pub(crate) fn measure(&self, load: &Load) -> Result<Measurement, BoxError> {
         let sql = match load.workload {
             Workload::HranaInsert => INSERT.to_owned(),
@@ -130,17 +134,13 @@ impl Postgres {
         fs::write(self.dir.path().join("script.sql"), script)?;
         let clients = format!("--client={}", load.connections);
         let time = format!("--time={}", (load.warm_up + load.time).as_secs());
-        self.run(
-            "pgbench",
-            &[
-                "--file=script.sql",
-                &clients,
-                &time,
-                "--protocol=prepared",
-                "--no-vacuum",
-                "--log",
-            ],
-        )?;
+        let rate = load
+            .rate
+            .map(|(Rate::Fixed(rate) | Rate::Poisson(rate))| format!("--rate={rate}"));
+        let mut arguments = vec!["--file=script.sql", &clients, &time];
+        arguments.extend(["--protocol=prepared", "--no-vacuum", "--log"]);
+        arguments.extend(rate.as_deref());
+        self.run("pgbench", &arguments)?;
         let mut files = fs::read_dir(self.dir.path())?.flatten();
         let log = files.find(|file| {
             file.file_name()
@@ -212,7 +212,16 @@ impl Drop for Postgres {
 /// Returns the start time and the latency of a transaction. A failed transaction is an error.
 fn parse_log_line(line: &str) -> Result<(Duration, Duration), BoxError> {
     let fields: Vec<u64> = line.split(' ').map_while(|it| it.parse().ok()).collect();
-    let [_client, _number, latency_us, _script, end_seconds, end_us] = fields[..] else {
+    let [
+        _client,
+        _number,
+        latency_us,
+        _script,
+        end_seconds,
+        end_us,
+        ..,
+    ] = fields[..]
+    else {
         return Err(format!("pgbench did not log a successful transaction: {line}").into());
     };
     let end = Duration::from_secs(end_seconds) + Duration::from_micros(end_us);

@@ -48,6 +48,13 @@ impl Rounds {
         format!("{:.2} ({lowest:.2} to {highest:.2})", median(&ratios))
     }
 
+    /// The median of the rounds' median latencies, in milliseconds.
+    pub(crate) fn latency_ms(&self) -> f64 {
+        median(&Vec::from_iter(
+            self.0.iter().map(|it| it.latency(0.5) as f64 / 1e3),
+        ))
+    }
+
     /// The latencies and counts of all rounds together.
     pub(crate) fn total(&self) -> Measurement {
         let mut total = Measurement::new(1, Duration::ZERO);

@@ -41,7 +41,7 @@ impl ServerBinary {
         let (mut cluster, links) = if self.version.starts_with("rqlited") {
             (self.prepare_rqlited(delay)?, None)
         } else {
-            self.prepare_wallaby(delay)
+            self.prepare_wallaby(delay, &[])
         };
         cluster.start_all(&Formation::Expect);
         Ok((cluster, links))
@@ -50,16 +50,17 @@ impl ServerBinary {
     pub(crate) fn prepare_wallaby(
         &self,
         delay: Option<Duration>,
+        flags: &[&str],
     ) -> (ProcessCluster, Option<Links>) {
         let (mut cluster, links) = if let Some(delay) = delay {
-            let (cluster, links) = prepare_behind_proxies(NODES, &[], 1);
+            let (cluster, links) = prepare_behind_proxies(NODES, flags, 1);
             links.set_path(links::Path {
                 delay,
                 datagram_bytes_max: usize::MAX,
             });
             (cluster, Some(links))
         } else {
-            let cluster = ProcessCluster::prepare(NODES, &Formation::Expect, &[]);
+            let cluster = ProcessCluster::prepare(NODES, &Formation::Expect, flags);
             (cluster, None)
         };
         cluster.use_binary(&self.path);
