@@ -32,6 +32,7 @@ pub struct Endpoint {
     /// The value of the `Authorization` header.
     pub authorization: Option<String>,
     /// Unless this is 0, each request goes to a random one of the databases `db0`, `db1` and so on.
+    /// A workload creates its tables only in the first.
     pub databases: usize,
 }
 
@@ -168,7 +169,7 @@ impl Connection {
         let header = |text: &str| HeaderValue::from_str(text).map_err(|error| context(&error));
         Ok(Self {
             sender,
-            prefix: String::new(),
+            prefix: if endpoint.databases > 0 { "/d/db0" } else { "" }.to_owned(),
             host: header(&endpoint.address)?,
             authorization: endpoint.authorization.as_deref().map(header).transpose()?,
             authority: format!(

@@ -10,12 +10,14 @@ use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
 use tools::BoxError;
 use tools::bench::connection::{Connection, Endpoint};
+use tools::bench::measurement::INTERVAL;
 use tools::bench::orm::Orm;
 use tools::bench::{Load, Rate, Workload, run, tcp_delay};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::links::Links;
-use wal_tests::scratch;
+use wal_tests::{databases, scratch};
 
+use super::check_failures;
 use super::postgres::{self, Postgres};
 use super::rounds::{Rounds, leader, one_client};
 use super::server_binary::ServerBinary;
@@ -32,6 +34,10 @@ pub(crate) struct Zones {
     /// unscaled save, and the latency of writes over a 20 ms link.
     #[arg(long, conflicts_with_all = ["workloads", "clients"])]
     pipeline: bool,
+    /// Instead of comparing systems, run each row once on a named database of a new cluster with
+    /// this -memory-limit, and compare the last fifth of the run with the first.
+    #[arg(long, value_name = "MEMORY", conflicts_with_all = ["baseline", "pipeline", "rounds"])]
+    sustained: Option<String>,
     /// The workloads, separated by commas.
     #[arg(long, value_delimiter = ',', value_parser = Workload::named, default_value = WORKLOADS)]
     workloads: Vec<Workload>,
@@ -154,6 +160,9 @@ impl Row {
 
 impl Zones {
     pub(crate) fn run(&self, runtime: &Runtime) -> Result<(), BoxError> {
+        if let Some(memory_limit) = &self.sustained {
+            return self.run_sustained(runtime, memory_limit);
+        }
         let ratio = if self.baseline.is_some() {
             "baseline"
         } else {
@@ -185,6 +194,40 @@ impl Zones {
                 drop(nodes.cluster.assert_identical());
                 nodes.cluster.assert_healthy_logs();
             }
+        }
+        Ok(())
+    }
+
+    fn run_sustained(&self, runtime: &Runtime, memory_limit: &str) -> Result<(), BoxError> {
+        println!("| Workload | Clients | Rate in each fifth | Last / first |\n|---|---:|---|---:|");
+        for row in self.rows() {
+            let flags = ["-memory-limit", memory_limit];
+            let mut nodes = Nodes::start(&self.binary, &self.delays, &flags)?;
+            databases::create(nodes.cluster.address(0), "db0");
+            let leader = nodes.cluster.wait("a leader of db0", |cluster| {
+                let is_leader = |address: &String| {
+                    let status = cluster
+                        .client()
+                        .json(&databases::at(address, "db0"), "/status");
+                    status.is_ok_and(|it| it["store"]["raft"]["state"] == "Leader")
+                };
+                let found = cluster.addresses().into_iter().find(is_leader);
+                found.ok_or_else(|| "no node leads".to_owned())
+            });
+            let mut load = self.load(&self.delays, &leader, row)?;
+            load.endpoints[0].databases = 1;
+            let measured = runtime.block_on(run(&load))?;
+            check_failures(&measured)?;
+            let intervals = usize::try_from(load.time.as_millis() / INTERVAL.as_millis())? / 5;
+            let seconds = INTERVAL.as_secs_f64() * intervals as f64 / f64::from(self.delays.scale);
+            let rates = [0, 1, 2, 3, 4].map(|fifth| {
+                let responses = measured.responses.iter().skip(fifth * intervals);
+                responses.take(intervals).sum::<u64>() as f64 / seconds
+            });
+            let (name, clients, ratio) = (row.workload.name(), row.clients, rates[4] / rates[0]);
+            let rates = rates.map(|rate| format!("{rate:.0}/s")).join(", ");
+            println!("| {name} | {clients} | {rates} | {ratio:.2} |");
+            nodes.cluster.assert_healthy_logs();
         }
         Ok(())
     }
