@@ -2,7 +2,7 @@
 //!
 //! SQLite calls the gate from xSync on the writer thread. The gate encodes the captured pages as a
 //! delta, and proposes it on top of the proposals that are in flight. COMMIT then returns at once,
-//! unless the commit is exclusive, and the replies wait for its [`Promise`].
+//! unless the commit is exclusive, and the replies wait for its `Promise`.
 
 use std::io;
 use std::sync::Arc;
