@@ -147,6 +147,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     let previous = std::env::var_os("WAL_OLD_BINARY").expect("set WAL_OLD_BINARY");
     let (previous, mut random) = (PathBuf::from(previous), Random::new(seed()));
     assert!(Mount::is_available());
+    let has_new_formats = formats(&previous) != formats(process::binary());
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &["-database-sleep-after=1s"]);
     cluster.use_binary(&previous);
     cluster.start_all(&Formation::Expect);
@@ -183,7 +184,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
                 assert!(gate.status.success(), "{printed}");
             }
             replace_and_lead(&mut cluster, node);
-            for host in addresses.iter().filter(|_| node < 2) {
+            for host in addresses.iter().filter(|_| has_new_formats && node < 2) {
                 assert!(!finalize(host).status.success(), "the versions are mixed");
             }
             clients.wait_progress(&mut cluster, &[&writers[0].1, &writers[1].1, &reader]);
@@ -198,7 +199,10 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         assert!(mount.stop().success());
         mount.command_line[0] = binary.display().to_string();
     }
-    upgrade_and_finalize(&mut cluster, &previous);
+    upgrade_and_finalize(&mut cluster);
+    if has_new_formats {
+        assert_rejected_unchanged(&mut cluster, &previous);
+    }
     clients.stop.store(true, Ordering::Relaxed);
     reader.join().unwrap().unwrap();
     for (name, writer) in writers {
@@ -221,14 +225,24 @@ fn finalize(host: &str) -> Output {
     process::run(&["members", "finalize", "-yes", "-host", host])
 }
 
-/// Upgrades all nodes for good, and checks that `previous` then rejects a directory unchanged.
-fn upgrade_and_finalize(cluster: &mut ProcessCluster, previous: &Path) {
+/// The versions of the protocol and the files, as `wallaby version` prints them.
+fn formats(binary: &Path) -> String {
+    let printed = Command::new(binary).arg("version").output().unwrap().stdout;
+    let printed = String::from_utf8(printed).unwrap();
+    printed.split_once("formats").unwrap().1.to_owned()
+}
+
+fn upgrade_and_finalize(cluster: &mut ProcessCluster) {
     cluster.use_binary(process::binary());
     for node in 0..3 {
         replace_and_lead(cluster, node);
     }
     let finalized = finalize(cluster.address(0));
     assert!(finalized.status.success(), "{finalized:?}");
+}
+
+/// Checks that `previous` rejects the directory of a node, and does not change it.
+fn assert_rejected_unchanged(cluster: &mut ProcessCluster, previous: &Path) {
     assert!(cluster.stop(1).success());
     let stamps = |dir: &Path| {
         let listed = Command::new("ls")
