@@ -112,27 +112,32 @@ impl Stream {
 
     /// Continues the stream of a baton that fails verification, as all do after a recovery. Clients
     /// would not reconnect by themselves. The stream keeps only what any client can set: pragmas
-    /// and stored SQL. Its transaction, if any, is aborted.
+    /// and stored SQL. The caller must end its transaction, if any, with [`Self::abort_unreached`].
     pub(super) fn adopt(baton: &str) -> Result<Self, ProtocolError> {
         let mut stream = Self::unverified(baton).ok_or(ProtocolError::Baton)?;
-        let session = &mut stream.session;
-        session.state.reset_change_counts();
-        if !session.is_autocommit() {
-            session.transaction = TransactionState::Aborted(ErrorCode::OutcomeUnknown);
-        }
+        stream.session.state.reset_change_counts();
         Ok(stream)
     }
 
-    /// The code for steps that cannot reach the transaction of an unverified baton. It is definite
-    /// only if they cannot be the repetition of a COMMIT that has succeeded.
-    pub(super) fn unreached_code(baton: Option<&str>, may_commit: bool) -> ErrorCode {
-        match baton.and_then(Self::unverified) {
-            Some(stream) if may_commit && stream.session.is_writing() => ErrorCode::OutcomeUnknown,
+    /// Aborts the transaction of an adopted stream, given whether the request `may_commit`.
+    pub(super) fn abort_unreached(&mut self, may_commit: bool) {
+        if !self.session.is_autocommit() {
+            self.session.transaction = TransactionState::Aborted(self.unreached_code(may_commit));
+        }
+    }
+
+    /// The code for steps that cannot reach the stream's transaction. It is definite only if the
+    /// stream itself shows that the transaction has not committed.
+    pub(super) fn unreached_code(&self, may_commit: bool) -> ErrorCode {
+        match self.session.transaction {
+            TransactionState::Aborted(code @ ErrorCode::OutcomeUnknown) => code,
+            _ if may_commit && self.session.is_writing() => ErrorCode::OutcomeUnknown,
             _ => ErrorCode::BUSY,
         }
     }
 
-    fn unverified(baton: &str) -> Option<Self> {
+    /// Decodes a baton without checking its signature.
+    pub(super) fn unverified(baton: &str) -> Option<Self> {
         let bytes = URL_SAFE_NO_PAD.decode(baton).ok()?;
         Self::decode(bytes.split_last_chunk::<TAG_BYTES>()?.0)
     }
@@ -168,4 +173,19 @@ fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(rest.try_get_u32_le().ok()?).ok()?;
     rest.split_off(..length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_stays_unknown_without_the_key() {
+        for code in [ErrorCode::OutcomeUnknown, ErrorCode::BUSY] {
+            let mut stream = Stream::default();
+            stream.session.transaction = TransactionState::Aborted(code);
+            let baton = BatonKey::new(&[7; 32], "").sign(&stream);
+            assert_eq!(Stream::adopt(&baton).unwrap().unreached_code(true), code);
+        }
+    }
 }

@@ -6,7 +6,8 @@
 //!
 //! Any request may repeat a COMMIT that has succeeded. `SQLITE_BUSY` and `TRANSACTION_TIMEOUT` say
 //! that nothing was committed, so they can only come from the [`StepError`] of code that has
-//! consulted the transaction. All other code must use `rejection`, which takes no error code.
+//! consulted the transaction, or its state in the baton (`Stream::unreached_code`). All other code
+//! must use `rejection`, which takes no error code.
 
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};

@@ -10,7 +10,7 @@ use replica::SessionResponse;
 use runtime::auth::{Credentials, Permission, SessionLevel};
 use runtime::client::Client;
 use runtime::requests::{Level, RequestError};
-use runtime::session::{SessionRequest, TransactionState};
+use runtime::session::SessionRequest;
 use sql::{Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult};
 
 use crate::handlers::active_requests;
@@ -202,13 +202,12 @@ fn plan(
     first_state: SessionState,
     bytes_max: usize,
 ) -> Result<(Plan, Stream), ProtocolError> {
-    let mut adopted = None;
-    let mut stream = match &pipeline.baton {
-        Some(baton) => key
-            .ok_or(ProtocolError::Baton)?
-            .verify(baton)
-            .or_else(|_| Stream::adopt(adopted.insert(baton.clone())))?,
-        None => Stream::new(first_state),
+    let (mut stream, is_adopted) = match &pipeline.baton {
+        Some(baton) => match key.ok_or(ProtocolError::Baton)?.verify(baton) {
+            Ok(stream) => (stream, false),
+            Err(_) => (Stream::adopt(baton)?, true),
+        },
+        None => (Stream::new(first_state), false),
     };
     let plan = Plan::new(pipeline, &mut stream, bytes_max)?;
     let commits = |step: &Step| {
@@ -217,9 +216,8 @@ fn plan(
             Some(Boundary::Commit | Boundary::Release)
         )
     };
-    if adopted.is_some() && !stream.session.is_autocommit() {
-        let code = Stream::unreached_code(adopted.as_deref(), plan.steps.iter().any(commits));
-        stream.session.transaction = TransactionState::Aborted(code);
+    if is_adopted {
+        stream.abort_unreached(plan.steps.iter().any(commits));
     }
     Ok((plan, stream))
 }
@@ -315,7 +313,8 @@ fn unavailable(
     context: &RequestContext,
     cause: &RequestError,
 ) -> Response<Body> {
-    let code = Stream::unreached_code(pipeline.baton.as_deref(), true);
+    let stream = pipeline.baton.as_deref().and_then(Stream::unverified);
+    let code = stream.unwrap_or_default().unreached_code(true);
     if let Some(trace) = &context.traced {
         trace.failed(error::code_name(code));
     }
