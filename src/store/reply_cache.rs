@@ -48,7 +48,7 @@ use runtime::idempotency_key::IdempotencyKey;
 use runtime::pool::Pool;
 use runtime::requests::RequestError;
 use runtime::session::TransactionId;
-use sql::{Reply, Segment, StatementResult, StepError, Stop};
+use sql::{ReplayMode, Reply, Segment, StatementResult, StepError, Stop};
 use wal::Settings;
 
 use crate::transaction::{ended_earlier, expired, lost};
@@ -224,8 +224,13 @@ impl ReplyCache {
         }
         let is_replaced = index_of(IdempotencyKey::LAST_LOAD) > Some(replay.open_at_index);
         // The horizon is read last, because the keys may expire at any time.
+        let horizon = match replay.mode {
+            // An ordinary transaction has no decision that could have been evicted.
+            ReplayMode::Lock(None) => self.generated.horizon(),
+            _ => self.horizon(),
+        };
         let is_forgotten =
-            self.horizon() > replay.open_at_index && !mutants::is(Bug::ExpiredTransactionRuns);
+            horizon > replay.open_at_index && !mutants::is(Bug::ExpiredTransactionRuns);
         if is_forgotten && replay.may_repeat_writes {
             let reason = "it paused for a minute, for more commits than -memory-limit lets the \
                  leader remember, or while the database was reopened";

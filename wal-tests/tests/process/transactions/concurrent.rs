@@ -193,6 +193,8 @@ fn sustained_load_neither_takes_the_lock_nor_repeats_a_commit() {
     for _ in 0..WRITES {
         stream.run(&[&long]);
     }
+    let mut ordinary = Connection::new(&cluster, 1);
+    ordinary.run(&["BEGIN"]);
     for number in 0..WRITES {
         stream.switch_to(&cluster, number % 2).run(&[BEGIN, ADD]);
         assert!(listed(&cluster, 0, &[]).is_empty(), "{number}");
@@ -201,7 +203,8 @@ fn sustained_load_neither_takes_the_lock_nor_repeats_a_commit() {
         assert_eq!(resending.run_together(&[&long, "COMMIT"]), results);
     }
     forgotten.fails("COMMIT", "OUTCOME_UNKNOWN");
-    assert_eq!(stream.rows(COUNT), json!([[1 + 3 * WRITES]]));
+    ordinary.run_together(&[ADD, "COMMIT"]);
+    assert_eq!(stream.rows(COUNT), json!([[2 + 3 * WRITES]]));
 }
 
 #[test]
