@@ -113,6 +113,8 @@ pub(crate) struct Guard {
     pub(crate) has_tainted_schema: AtomicBool,
     /// Whether a statement has assigned `secure_delete` since the flag was cleared.
     pub(crate) has_set_secure_delete: AtomicBool,
+    /// Whether a statement has asked for the size of the database since the flag was cleared.
+    pub(crate) has_read_size: AtomicBool,
     /// Whether a statement is running, as opposed to being compiled.
     is_running: AtomicBool,
     ignored_database_list: AtomicBool,
@@ -158,6 +160,7 @@ impl Guard {
             has_changed_statistics: AtomicBool::new(false),
             has_tainted_schema: AtomicBool::new(false),
             has_set_secure_delete: AtomicBool::new(false),
+            has_read_size: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             ignored_database_list: AtomicBool::new(false),
             compares_polygons: AtomicBool::new(false),
@@ -509,6 +512,9 @@ impl Guard {
         if self.leaves_traces(action) {
             self.has_tainted_schema.store(true, Ordering::Relaxed);
         }
+        if reads_size(action) {
+            self.has_read_size.store(true, Ordering::Relaxed);
+        }
         if is_integrity_check(action) {
             self.checks_integrity.store(true, Ordering::Relaxed);
         }
@@ -672,6 +678,12 @@ fn is_integrity_check(action: &Action<'_>) -> bool {
         _ => return false,
     };
     names.iter().any(|name| is(action.first, name))
+}
+
+/// A table-valued pragma compiles its pragma whenever it runs, so it is found too.
+fn reads_size(action: &Action<'_>) -> bool {
+    action.code == ffi::SQLITE_PRAGMA
+        && (is(action.first, "page_count") || is(action.first, "freelist_count"))
 }
 
 fn treatment(mode: Mode, action: &Action<'_>) -> Treatment {

@@ -37,6 +37,7 @@ impl Writer {
         executor.transaction.is_exclusive = true;
         *executor.guard.run_time.lock() = RunTime::default();
         executor.guard.has_written.store(false, Ordering::Relaxed);
+        executor.guard.has_read_size.store(false, Ordering::Relaxed);
         if let Some((savepoints, state)) = resumed {
             executor.adopt_transaction(connection, savepoints, state)?;
         }
@@ -71,6 +72,10 @@ impl Writer {
         self.executor.meter.begin_idle();
         let progress = self.executor.time_limit_failure().map_or(result, Err)?;
         let guard = &self.executor.guard;
+        // The size is on page 1, whose reads the page rule does not track.
+        if guard.has_read_size.swap(false, Ordering::Relaxed) {
+            pages::wait_for_pending_commits(connection);
+        }
         if progress.stop == Stop::Commit
             && guard.tenant.blocks_writes()
             && guard.has_written.load(Ordering::Relaxed)
