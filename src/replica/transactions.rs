@@ -31,6 +31,7 @@ use sql::{
 };
 use store::applied_state::AppliedStateTracker;
 use store::hold_timer::HoldTimer;
+use store::in_flight::InFlight;
 use store::open::Store;
 use store::reply_cache::{CacheLookup, ReplyCache};
 use store::transaction::{
@@ -72,6 +73,7 @@ pub(crate) struct TransactionService {
     applied_state: Arc<AppliedStateTracker>,
     watches: Watches,
     writer_thread: Arc<WriterHandle>,
+    in_flight: Arc<InFlight>,
     reply_cache: Arc<ReplyCache>,
     transactions: Arc<Transactions>,
     restore: Arc<Restore>,
@@ -97,6 +99,7 @@ impl TransactionService {
             applied_state: Arc::clone(&store.applied_state),
             watches: store.watches.clone(),
             writer_thread: Arc::clone(&store.writer_thread),
+            in_flight: Arc::clone(&store.in_flight),
             reply_cache: Arc::clone(&store.reply_cache),
             transactions: Arc::clone(&store.transactions),
             restore: Arc::clone(restore),
@@ -300,15 +303,21 @@ impl TransactionService {
                     () = aborted(&transaction, handle, &self.health.disk) => None,
                 }
             };
-            match tokio::time::timeout(wait, finished).await {
-                Ok(result) => break result,
-                // Only the age limit applies to running statements.
-                Err(_) if cancel_token.has_started() && !cancel_token.is_uncancellable() => {}
-                Err(_) => {
-                    transaction.abort(locked(wait));
-                    break None;
-                }
+            if let Ok(result) = tokio::time::timeout(wait, finished).await {
+                break result;
             }
+            let error = if !cancel_token.has_started() || cancel_token.is_uncancellable() {
+                locked(wait)
+            } else if transaction.holds_write_lock() && self.in_flight.is_active() {
+                lost(&format!(
+                    "an earlier commit did not get its quorum within {wait:.1?}"
+                ))
+            } else {
+                // Only the age limit applies to running statements.
+                continue;
+            };
+            transaction.abort(error);
+            break None;
         };
         match (result, transaction.ending()) {
             (Some(Err(error)), _) => {

@@ -136,6 +136,11 @@ impl Transaction {
         })
     }
 
+    /// Whether the transaction holds the write lock now.
+    pub fn holds_write_lock(&self) -> bool {
+        self.with_location(|location| matches!(location, Location::Writer))
+    }
+
     /// When the transaction first got the write lock. From then on, a change of leader ends it.
     pub fn locked_at(&self) -> Option<Instant> {
         self.state.lock().locked_at

@@ -122,10 +122,9 @@ impl Transactions {
 
     /// The transaction that holds the write lock.
     pub fn lock_holder(&self) -> Option<Arc<Transaction>> {
-        let is_writer = |location: &mut Location| matches!(location, Location::Writer);
         self.all()
             .into_iter()
-            .find(|transaction| transaction.with_location(is_writer))
+            .find(|transaction| transaction.holds_write_lock())
     }
 
     /// The transactions that hold a read connection.

@@ -136,6 +136,47 @@ fn read_waits_for_its_pages() {
 }
 
 #[test]
+fn size_of_the_database_waits_for_all_commits() {
+    simulated(|| {
+        for sql in [
+            "PRAGMA page_count",
+            "PRAGMA main.FREELIST_COUNT",
+            "SELECT * FROM pragma_page_count",
+        ] {
+            let (cluster, leader) = stalled();
+            // The second round has a cached statement.
+            for n in [1, 2] {
+                set_followers(&cluster, leader, DiskSpeed::SyncsHang);
+                let _saved = save(&cluster, leader, n);
+                let mut client = Connection::begin(&cluster, leader, "BEGIN IMMEDIATE");
+                let held = client.send(&cluster, leader, sql);
+                let_run();
+                assert!(!held.is_finished(), "{sql}");
+                set_followers(&cluster, leader, DiskSpeed::Fast);
+                client.receive(&cluster, held).unwrap();
+                client.must(&cluster, leader, "ROLLBACK");
+            }
+        }
+    });
+}
+
+#[test]
+fn held_result_times_out() {
+    simulated(|| {
+        let (cluster, leader) = stalled();
+        let (mut first, commit) = save(&cluster, leader, 1);
+        let mut second = Connection::writing(&cluster, leader, 2);
+        let held = second.send_within(&cluster, leader, READ, Duration::from_millis(50));
+        let_run();
+        assert!(held.is_finished());
+        assert_eq!(second.receive(&cluster, held), Err(ErrorCode::BUSY));
+        set_followers(&cluster, leader, DiskSpeed::Fast);
+        first.receive(&cluster, commit).unwrap();
+        assert_rows(&cluster, &[1]);
+    });
+}
+
+#[test]
 fn lost_commit_fails_the_transaction_on_top_of_it() {
     simulated(|| {
         for sql in [READ, "COMMIT", "INSERT INTO t VALUES(4)"] {
