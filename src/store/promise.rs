@@ -48,6 +48,11 @@ impl Promise {
         matches!(self.0.lock().outcome, Some(ProposalOutcome::Discard(_)))
     }
 
+    /// The number of callbacks that wait for the outcome.
+    pub(crate) fn waiting(&self) -> usize {
+        self.0.lock().waiting.len()
+    }
+
     /// Calls `callback` as soon as the outcome is known. That may be in the middle of a later
     /// statement, so it must neither block nor use the database.
     pub(crate) fn then(&self, callback: impl FnOnce(ProposalOutcome) + Send + 'static) {

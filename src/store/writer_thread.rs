@@ -472,6 +472,10 @@ impl<'a> WriterThread<'a> {
 
     fn take_turn(&mut self, queue: Arc<WriteQueue>) {
         self.remove_trailing_pages(&queue);
+        let newest = self.in_flight.newest();
+        if newest.is_some_and(|newest| newest.promise.waiting() >= CALLBACKS_MAX) {
+            self.storage.settle(Wait::FOR_ALL);
+        }
         if let Some(at) = queue.next_batch_at() {
             self.storage.settle(Wait::for_all_until(at));
             self.storage.settle(Wait::FOR_CAPACITY);
@@ -576,6 +580,9 @@ impl<'a> WriterThread<'a> {
     }
 }
 
+/// A batch that writes nothing leaves its replies with the newest pending commit, in two callbacks.
+/// Without a limit, they would accumulate for as long as that commit has no quorum.
+const CALLBACKS_MAX: usize = 32;
 /// A transaction that changes more waits while the WAL is flooded.
 const LARGE_BYTES: u64 = 8 << 20;
 const CLOSED: &str = "this node is closing its database";

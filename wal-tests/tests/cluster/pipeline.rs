@@ -252,6 +252,31 @@ fn unwritten_batch_waits_for_the_commits_that_it_has_seen() {
     });
 }
 
+/// The writes that do not run stay in the queue, whose memory has a limit.
+#[test]
+fn unwritten_batches_do_not_accumulate() {
+    simulated(|| {
+        const DUPLICATE: &str = "INSERT INTO t(rowid) VALUES(1)";
+        let (cluster, leader) = stalled();
+        let _saved = save(&cluster, leader, 1);
+        let duplicates = [(); 20].map(|()| {
+            sleep(Duration::from_millis(10));
+            cluster.begin(leader, &[DUPLICATE], WAIT_TIMEOUT)
+        });
+        let late = cluster.begin(leader, &[DUPLICATE], Duration::from_millis(50));
+        let outcome = cluster.outcome(late);
+        assert!(
+            matches!(outcome, Err(RequestError::NotCommitted(_))),
+            "{outcome:?}"
+        );
+        set_followers(&cluster, leader, DiskSpeed::Fast);
+        for duplicate in duplicates {
+            let reply = cluster.outcome(duplicate).unwrap().reply;
+            assert_eq!(reply.errors().count(), 1);
+        }
+    });
+}
+
 #[test]
 fn retry_of_a_pending_write_runs_once() {
     simulated(|| {
