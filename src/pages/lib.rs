@@ -110,7 +110,7 @@ pub use temporary_file::take_temporary_file_error;
 pub use tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant};
 pub use unreadable_schema::with_any_schema;
 pub use vfs::{
-    NAME as VFS, check_transaction, enable_verification, fix_time, take_corruption,
+    NAME as VFS, check_transaction, enable_verification, fix_time, take_corruption, take_dropped,
     take_full_reason, wait_for_pending_commits,
 };
 pub use workspace_file::Publisher;

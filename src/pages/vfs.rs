@@ -196,6 +196,13 @@ pub fn wait_for_pending_commits(connection: &Connection) {
     with_workspace(connection, |workspace| workspace.settle(Wait::FOR_ALL));
 }
 
+/// Returns whether a pending commit of the connection was dropped since the last call. SQLite then
+/// drops its page cache, but keeps what it has parsed from those pages, such as an option of FTS5.
+#[must_use]
+pub fn take_dropped(connection: &Connection) -> bool {
+    with_workspace(connection, Workspace::take_dropped).unwrap_or(false)
+}
+
 /// Takes the cause of the connection's last `SQLITE_FULL`, or `None` if this VFS did not cause it.
 pub fn take_full_reason(connection: &Connection) -> Option<FullReason> {
     with_workspace(connection, Workspace::take_full_reason)?

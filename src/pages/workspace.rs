@@ -46,6 +46,8 @@ pub(super) struct Workspace {
     pending: RefCell<PendingCommits>,
     /// Whether the next transaction must not use SQLite's page cache.
     must_drop_cache: Cell<bool>,
+    /// Whether a commit was dropped since [`Self::take_dropped`].
+    has_dropped: Cell<bool>,
     has_write_lock: Cell<bool>,
     /// Held from a proposal until SQLite has finished its COMMIT, which must not fail any more.
     committing: Cell<Option<HeapLimitExemption>>,
@@ -61,6 +63,7 @@ impl Workspace {
             index: PrivateIndex::default(),
             pending: RefCell::default(),
             must_drop_cache: Cell::new(false),
+            has_dropped: Cell::new(false),
             has_write_lock: Cell::new(false),
             committing: Cell::new(None),
         })
@@ -99,6 +102,7 @@ impl Workspace {
                 None => return,
                 Some(PendingDecision::Discard { kept }) => {
                     self.pending.borrow_mut().drop_after(kept);
+                    self.has_dropped.set(true);
                 }
                 Some(PendingDecision::Release) => {
                     let oldest = self.pending.borrow_mut().pop();
@@ -107,6 +111,11 @@ impl Workspace {
                 }
             }
         }
+    }
+
+    /// See [`take_dropped`](crate::take_dropped).
+    pub(super) fn take_dropped(&self) -> bool {
+        self.has_dropped.take()
     }
 
     /// Starts to record which pending commits SQL reads. SQLite's cache would hide such reads.

@@ -47,6 +47,7 @@ struct State {
     /// The pending commits, each with the value of `asked` before it.
     pending: VecDeque<(usize, Bytes)>,
     dropped: Vec<usize>,
+    drops_all: bool,
 }
 
 impl TestGate {
@@ -66,6 +67,11 @@ impl TestGate {
         let mut state = self.0.lock().expect("the gate is poisoned");
         state.may_pend = true;
         state.random = random;
+    }
+
+    /// Has the next decision drop all pending commits.
+    pub fn drop_pending(&self) {
+        self.0.lock().expect("the gate is poisoned").drops_all = true;
     }
 
     /// The number of pending commits.
@@ -106,15 +112,18 @@ impl Gate for TestGate {
         let state = &mut *self.0.lock().expect("the gate is poisoned");
         let pending = state.pending.len();
         let mut is_released = pending > wait.pending_max;
+        let mut kept = std::mem::take(&mut state.drops_all).then_some(0);
         if let Some(random) = &mut state.random {
             if random.chance(1) {
-                let kept = random.below(pending);
-                state
-                    .dropped
-                    .extend(state.pending.drain(kept..).map(|(number, _)| number));
-                return Some(PendingDecision::Discard { kept });
+                kept = Some(random.below(pending));
+            } else {
+                is_released |= random.chance(2);
             }
-            is_released |= random.chance(2);
+        }
+        if let Some(kept) = kept {
+            let dropped = state.pending.drain(kept..);
+            state.dropped.extend(dropped.map(|(number, _)| number));
+            return Some(PendingDecision::Discard { kept });
         }
         let (_, delta) = is_released.then(|| state.pending.pop_front())??;
         state.released.push(delta);

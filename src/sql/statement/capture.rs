@@ -20,6 +20,9 @@ impl Executor {
     /// Discards a parsed schema that may be wrong, and applies the current capture setting. No
     /// transaction may be open.
     pub(crate) fn prepare_write(&mut self, connection: &Connection) -> Result<(), Failure> {
+        if pages::take_dropped(connection) {
+            self.control.parsed_schema = ParsedSchema::Changed;
+        }
         if self.control.parsed_schema != ParsedSchema::Committed
             || self.guard.has_tainted_schema.load(Ordering::Relaxed)
         {

@@ -4,6 +4,7 @@ use std::ffi::{c_int, c_void};
 
 use pages::{AutoVacuum, DatabaseOptions, Publisher, Wait};
 use rusqlite::{Connection, ffi};
+use sql::{RequestKind, RqliteProgram, Statement, Writer, WriterOptions};
 use wal::Delta;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
@@ -145,6 +146,34 @@ fn exclusive_commits_wait_for_all_others() {
         assert_eq!(node.decisions.pending(), 0, "{exclusive}");
         assert_eq!(rows(&node.reader()), rows(node.sql()));
     }
+}
+
+#[test]
+fn option_of_a_dropped_commit_is_forgotten() {
+    let dir = scratch::in_memory();
+    let node = create(&dir);
+    let mut writer = Writer::new(node.sql(), &WriterOptions::default()).unwrap();
+    let mut run = |sql: &str| {
+        let statement = Statement {
+            sql: sql.to_owned(),
+            parameters: Vec::new(),
+        };
+        let program = RqliteProgram::new(RequestKind::Execute, [statement]);
+        let end = writer.run(node.sql(), &[program.into()]);
+        assert_eq!(end.replies[0].errors().count(), 0, "{sql}");
+    };
+    run("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('x')");
+    let copy_rank = "INSERT INTO t SELECT rank FROM f('x')";
+    run(copy_rank);
+    node.database.settle(Wait::FOR_ALL);
+    run("INSERT INTO f(f, rank) VALUES ('rank', 'bm25(10.0)')");
+    run(copy_rank);
+    node.decisions.drop_pending();
+    node.database.settle(Wait::FOR_ALL);
+    run(copy_rank);
+    node.database.settle(Wait::FOR_ALL);
+    assert_eq!(count(&node.reader(), "t"), 2);
+    assert_eq!(count(&node.reader(), "(SELECT DISTINCT a FROM t)"), 1);
 }
 
 #[test]
