@@ -208,12 +208,13 @@ impl MembersProgress {
         healthy.map(|(id, _)| *id).collect()
     }
 
-    /// Returns whether no member has reported an almost full disk.
-    pub(crate) fn all_have_disk_space(&self) -> bool {
+    /// Returns the other members that respond, and report an almost full disk.
+    pub(crate) fn low_on_disk(&self) -> Vec<u64> {
         let polled = self.polled.lock();
-        polled
-            .values()
-            .all(|polled| !polled.progress.is_low_on_disk)
+        let low = polled
+            .iter()
+            .filter(|(_, peer)| peer.unreachable_since.is_none() && peer.progress.is_low_on_disk);
+        low.map(|(id, _)| *id).collect()
     }
 
     /// Returns a member's reported disk space minus what was proposed since the report, or `None`

@@ -80,12 +80,17 @@ impl QuorumSpace {
         })
     }
 
-    /// Whether a transaction needs no check, which would cost more than the write: a node without
+    /// Whether a transaction needs no check, which would cost more than the write: a voter without
     /// room for a small write would have reported low space. Any other commit is exclusive.
     pub(crate) fn is_ample(&self, required: Reservation) -> bool {
+        let is_voter = |id: &u64| {
+            let metrics = self.consensus.raft().metrics();
+            let config = Arc::clone(&metrics.borrow_watched().membership_config);
+            config.membership().voter_ids().any(|voter| voter == *id)
+        };
         required.log <= LARGE_BYTES
             && self.disk_space.low_space_warning().is_none()
-            && self.progress.all_have_disk_space()
+            && !self.progress.low_on_disk().iter().any(is_voter)
     }
 
     /// Deducts the space for a transaction from the voters' estimates, or rejects the transaction.

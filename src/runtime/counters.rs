@@ -187,6 +187,9 @@ counted! {
         DeltaBytes = ("replication", "delta_bytes"),
         /// Commits that this node proposed while an earlier one still waited for its quorum.
         CommitsPipelined = ("replication", "pipelined_commits"),
+        /// Commits that kept the writer waiting for their quorum: large ones, changes of the schema
+        /// or the settings, those of mounts, and all while memory or disk space is scarce.
+        CommitsExclusive = ("replication", "exclusive_commits"),
         /// Commits that this node gave up with an unknown outcome, usually in a change of leader.
         CommitsDropped = ("replication", "dropped_commits"),
         /// Times that this node gave up commits with an unknown outcome.

@@ -217,8 +217,9 @@ impl InFlight {
             return false;
         }
         let is_pipelined = !state.entries.is_empty();
-        self.counters
-            .add(NodeCounter::CommitsPipelined, is_pipelined.into());
+        let counters = &self.counters;
+        counters.add(NodeCounter::CommitsPipelined, is_pipelined.into());
+        counters.add(NodeCounter::CommitsExclusive, proposal.is_exclusive.into());
         state.entries.push_back(Entry {
             proposal,
             keys,

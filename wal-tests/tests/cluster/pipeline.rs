@@ -300,6 +300,7 @@ fn assert_exclusive(sql: &str) {
         [sql, "INSERT INTO t VALUES(1)"],
     ] {
         let (cluster, leader) = stalled();
+        let exclusive = counter(&cluster, leader, NodeCounter::CommitsExclusive);
         let writes = texts.map(|sql| {
             let write = cluster.begin(leader, &[sql], WAIT_TIMEOUT);
             let_run();
@@ -310,6 +311,10 @@ fn assert_exclusive(sql: &str) {
             assert_eq!(cluster.outcome(write).unwrap().reply.errors().count(), 0);
         }
         assert_eq!(counter(&cluster, leader, NodeCounter::CommitsPipelined), 0);
+        assert_eq!(
+            counter(&cluster, leader, NodeCounter::CommitsExclusive),
+            exclusive + 1
+        );
         assert_rows(&cluster, &[1]);
     }
 }

@@ -415,6 +415,37 @@ fn follower_with_full_log_disk_does_not_block_cluster() {
     cluster.assert_healthy_logs();
 }
 
+#[test]
+fn commits_are_exclusive_only_while_a_voter_reports_a_full_disk() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
+    let Some(disk) = Disk::mount(&cluster.data_dir(2).join("log"), SMALL) else {
+        return;
+    };
+    cluster.start_all(&Formation::Join);
+    let leader = cluster.wait_leader();
+    create(&cluster, leader);
+    let wait_exclusive = |cluster: &mut ProcessCluster, expected: bool| {
+        cluster.wait("the kind of commit to change", |cluster| {
+            let count = || {
+                let counters = cluster
+                    .client()
+                    .json(cluster.address(leader), "/debug/vars");
+                counters.unwrap()["replication"]["exclusive_commits"].clone()
+            };
+            let before = count();
+            insert_rows(cluster, leader, 1);
+            let is_exclusive = count() != before;
+            (is_exclusive == expected)
+                .then_some(())
+                .ok_or(format!("exclusive: {is_exclusive}"))
+        });
+    };
+    disk.leave(&mut cluster, TINY, MIB);
+    wait_exclusive(&mut cluster, true);
+    cluster.kill(2);
+    wait_exclusive(&mut cluster, false);
+}
+
 /// An incompressible transaction of 30 MB.
 const LARGE_INSERT: &str = "INSERT INTO t(v) WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT \
                             x + 1 FROM c WHERE x < 30) SELECT randomblob(1000000) FROM c";
