@@ -162,6 +162,10 @@ impl HealthMonitor {
         let activity = self.writes.activity();
         let list = statements_path(&self.health.tenant);
         let cancel = |id: &str| format!("Wait for it, or cancel it with DELETE {list}/{id}");
+        // Whatever has the lock meanwhile waits for that commit too, so cancelling it is no remedy.
+        if self.in_flight.is_active() {
+            return (COMMIT_WAITS.to_owned(), QUORUM_REMEDY.to_owned());
+        }
         if let Some(transaction) = self.transactions.lock_holder() {
             let id = transaction.public_id();
             let owner = &transaction.owner;
@@ -198,11 +202,8 @@ impl HealthMonitor {
                 "The write lock is held by a load",
                 "Wait for the load, or end its client.",
             )
-        } else if activity.batch_since.is_some() || self.in_flight.is_active() {
-            (
-                "The write lock is held by a commit that waits for the quorum or the disk",
-                QUORUM_REMEDY,
-            )
+        } else if activity.batch_since.is_some() {
+            (COMMIT_WAITS, QUORUM_REMEDY)
         } else {
             (
                 "The writer is busy with a checkpoint or with replicated entries",
@@ -243,6 +244,7 @@ fn statements_path(tenant: &pages::Tenant) -> String {
     prefix.unwrap_or_default() + "/statements"
 }
 
+const COMMIT_WAITS: &str = "A commit waits for the quorum or the disk";
 const QUORUM_REMEDY: &str = "Check the disks of the voters and the network between the nodes.";
 /// The default timeout of a request. A client that chooses a longer one has set itself no limit,
 /// because the writes behind its statement would fail first.
