@@ -275,7 +275,12 @@ impl StateMachine {
             if let Some(publisher) = self.publisher.get().cloned()
                 && !mutants::is(Bug::DecidedCommitWaits)
             {
-                blocking(move || publisher.publish_decided()).await;
+                tokio::select! {
+                    biased;
+                    // The writer thread may be faster, and then keeps the publisher's lock.
+                    _ = &mut published => return,
+                    () = blocking(move || publisher.publish_decided()) => {}
+                }
             }
         }
     }
