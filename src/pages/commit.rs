@@ -16,6 +16,7 @@ use wal::{DatabaseHash, PageCount, PageHash};
 use super::capture::{Captured, Frames, FullReason, LastImages};
 use super::error::Error;
 use super::gate::CommitDecision;
+use super::heap::HeapLimitExemption;
 use super::inject::{self, Change, Pages};
 use super::page_hashes::PageHashes;
 use super::pending::PendingCommits;
@@ -129,6 +130,7 @@ pub(super) fn publish(
     hash_after: DatabaseHash,
     pages: &mut Pages<'_, '_>,
 ) {
+    let _exempt = HeapLimitExemption::new();
     let change = Change {
         page_count,
         hash_before: shim.with_writer(|writer| writer.hashes.sum()),
