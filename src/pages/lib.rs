@@ -6,7 +6,7 @@
 //! opposed to the WAL.
 //!
 //! * A [`Database`] is written by SQL and by injected changes, and is used by a single writer
-//!   thread.
+//!   thread. Only the [`Publisher`] reaches it from another one, while the writer runs SQL.
 //! * A transaction's frames reach the WAL only after its [`Gate`] releases it. Any failure after
 //!   that point latches the database. Until then, only the write connection can see its pages.
 //! * The hashes of an injected [`Change`] are verified before the change is visible to readers.

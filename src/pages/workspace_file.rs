@@ -56,8 +56,8 @@ pub struct Publisher(Arc<Mutex<Option<LentWorkspace>>>);
 struct LentWorkspace(Rc<Workspace>);
 
 // SAFETY: `execute` borrows the database exclusively, so its thread reaches the workspace and its
-// shim only through `SharedWorkspace::with`, under the lock around this value. Only that thread
-// creates and drops the value, so no other changes a reference count.
+// shim only through `SharedWorkspace::with`, under the lock around this value. That thread also
+// clones and drops the `Rc` without the lock, which is sound because the publisher does neither.
 unsafe impl Send for LentWorkspace {}
 
 /// Long enough to get the lock between two reads of a scan.

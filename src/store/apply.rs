@@ -221,7 +221,7 @@ impl StateMachine {
         let mut fence = self.applied_state.state().fence;
         let verdict = fence.evaluate(header, position);
         if verdict == FenceDecision::Accept {
-            // All of this must be recorded before the next batch can start.
+            // All of this must be recorded before the commit leaves the queue of proposals.
             self.hash_chain.record(position, after);
             self.reply_cache.insert(position.index, delta.metadata());
             self.settings.apply(position.index, &delta);

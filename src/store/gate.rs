@@ -78,7 +78,7 @@ pub struct Origin {
     pub epoch: u64,
 }
 
-/// State shared by the writer thread's job loop and the gate, which runs on the same thread.
+/// State shared by the writer thread's job loop and the gate, which runs inside its SQL calls.
 pub(crate) struct GateState {
     origin: Origin,
     in_flight: Arc<InFlight>,
@@ -359,7 +359,7 @@ impl GateState {
         let mut state = self.state.lock();
         state.sequence += 1;
         state.batch_outcome.update();
-        // The batch may have run again since, but some of its replies are from before.
+        // A batch that reran after its base was dropped keeps some replies of its first run.
         if state
             .batch_outcome
             .base

@@ -1,9 +1,9 @@
 //! An adaptive group-commit delay: decides whether the next batch waits for more writes.
 //!
 //! Clients that write again as soon as they get a response tend to split into cohorts that take
-//! turns. While one cohort's batch is in flight the others queue, so every write waits for several
-//! round trips and the cluster commits several batches instead of one. Delaying a batch until the
-//! previous cohort has returned merges the cohorts.
+//! turns. On a fast network, the others queue while one cohort's batch is in flight, so every write
+//! waits for several round trips and the cluster commits several batches instead of one. Delaying a
+//! batch until the previous cohort has returned merges the cohorts.
 //!
 //! The leader cannot know which clients will return, so it tries a delay and measures the result. A
 //! delay was worthwhile in either of these cases:

@@ -208,7 +208,7 @@ impl InFlight {
     }
 }
 
-/// The writer thread's side.
+/// The side of the writer thread, and of the publisher that stands in for it during a statement.
 impl InFlight {
     /// Adds a proposal, and returns `false` instead if its predecessor has been discarded.
     pub(crate) fn push(&self, proposal: Proposal, keys: Vec<u128>) -> bool {
@@ -280,7 +280,7 @@ impl InFlight {
     }
 
     fn drop_entries(&self, dropped: VecDeque<Entry>) {
-        // The others never entered the log, and their requests simply run again.
+        // Proposals that are known not to have committed do not count: their requests run again.
         if let Some(ProposalOutcome::Discard(Discard::Unknown(_))) = dropped[0].outcome {
             let counters = &self.counters;
             counters.count(NodeCounter::QueuesDropped);

@@ -6,8 +6,9 @@
 //! also has the replies. If a key belongs to a pending commit, the leader waits for that commit.
 //! Only committed writes are cached, so receiving a reply early or twice is harmless.
 //!
-//! Replies are kept for at least ten minutes, or one minute if a node generated the key (see
-//! `TtlCache`). The metadata is a sequence of cached replies, with little-endian integers:
+//! Replies other than decisions are kept for at least ten minutes, or one minute if a node
+//! generated the key (see `TtlCache`). The metadata is a sequence of cached replies, with
+//! little-endian integers:
 //!
 //! | Size | Field | Meaning |
 //! |---|---|---|
@@ -103,7 +104,8 @@ impl ReplyCache {
         Ok(cache)
     }
 
-    /// Limits the cache, which is unlimited during recovery. Other databases never evict a reply.
+    /// Limits the cache, which is unlimited during recovery. The use of a pool by other databases
+    /// can evict decisions, but no other reply.
     pub fn share(&self, [named, generated, decisions]: &[Pool; 3]) {
         self.named.share(named);
         self.generated.share(generated);
@@ -145,7 +147,8 @@ impl ReplyCache {
     /// Whether forwarded writes should go without a generated key, to leave capacity for the
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
     ///
-    /// A leader of 0.5.0 counts more bytes for a reply, and can be full at three quarters.
+    /// A leader of 0.5.0 counts more bytes for a reply, so it can be full when this cache is at
+    /// three quarters. The threshold leaves a margin below that.
     pub fn is_crowded(&self) -> bool {
         self.generated.unexpired_bytes() > self.generated.limit() / 5 * 3
     }

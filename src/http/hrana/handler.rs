@@ -271,7 +271,7 @@ async fn run(
     let results = &served.results;
     let has_written =
         was_writing || executions(results).any(|execution| execution.last_insert_id.is_some());
-    // Only the request that ends a transaction waits for the quorum.
+    // A transaction counts as one write, in the request that ends it.
     if has_written && served.session.is_autocommit() {
         server.history.record_write(elapsed);
     } else if !has_written && executions(results).next().is_some() {

@@ -17,7 +17,8 @@ pub(super) fn close_batch<'a>(
     client: impl Fn(usize) -> Option<&'a Client>,
 ) -> BatchOutcome {
     let changes = open.writer.take_schema_changes();
-    // The log states the outcome, which is still open after a definition that changed nothing.
+    // The audit log needs the outcome. A definition that changed nothing is not exclusive, so its
+    // batch may still be pending.
     if !changes.recorded.is_empty() {
         open.database.settle(Wait::FOR_ALL);
     }

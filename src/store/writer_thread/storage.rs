@@ -145,7 +145,7 @@ impl<'a> Storage<'a> {
             let pages = open.database.page_count();
             let page_size = open.database.page_size();
             self.disk_space.claim_growth(pages, page_size);
-            // The database and its data position change only on this thread, so they agree.
+            // No publisher runs between SQL calls, so the database agrees with its data position.
             let data = self.applied_state.positions().data;
             self.watch_senders.db_stats.send_replace(DatabaseStats {
                 wal_bytes: open.wal_bytes(),
