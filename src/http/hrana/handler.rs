@@ -318,9 +318,14 @@ fn unavailable(
     if let Some(trace) = &context.traced {
         trace.failed(error::code_name(code));
     }
+    let reason = match cause {
+        // The write in doubt is the node's own, which creates the key, and not the client's.
+        RequestError::Unknown(reason) => reason.clone(),
+        other => other.to_string(),
+    };
     let cause = StepError::new(
         code,
-        format!("this node could not run the request: {cause}"),
+        format!("this node could not run the request: {reason}"),
     );
     let continuation = Continuation {
         baton: pipeline.baton,
