@@ -47,8 +47,8 @@ use std::io::{IsTerminal as _, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use client::output;
 use serde_json::json;
+use wallaby_client::output;
 
 use config::ServeConfig;
 use flags::{Command, CommandLine};
@@ -57,7 +57,7 @@ use flags::{Command, CommandLine};
 pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let program = arguments.next().unwrap_or_else(|| "wallaby".into());
-    if program == ::mount::KEEPER_NAME {
+    if program == wallaby_mount::KEEPER_NAME {
         return mount::run_keeper(arguments).unwrap_or_else(|error| exit_status(Err(error)));
     }
     let mut arguments: Vec<_> = arguments.collect();
@@ -90,24 +90,24 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     };
     output::set_json(line.json);
     match line.command {
-        Command::Archive(flags) => exit_status(client::archive_admin::run(&flags)),
-        Command::Backup(flags) => exit_status(client::backup::run(&flags)),
-        Command::Changes(flags) => exit_status(client::changes::run(&flags)),
+        Command::Archive(flags) => exit_status(wallaby_client::archive_admin::run(&flags)),
+        Command::Backup(flags) => exit_status(wallaby_client::backup::run(&flags)),
+        Command::Changes(flags) => exit_status(wallaby_client::changes::run(&flags)),
         Command::Completions { shell } => exit_status(completions::run(shell)),
-        Command::Database(flags) => exit_status(client::database::run(&flags)),
+        Command::Database(flags) => exit_status(wallaby_client::database::run(&flags)),
         Command::Demo(flags) => demo::run(&flags),
         Command::HashPassword => exit_status(hash_password::run()),
         Command::Help { words } => exit_status(manual::run(&words)),
-        Command::Import(flags) => exit_status(client::import::run(&flags)),
+        Command::Import(flags) => exit_status(wallaby_client::import::run(&flags)),
         Command::Inspect { arguments } => inspect(arguments),
         Command::Keygen { file } => exit_status(keygen::run(&file)),
-        Command::Leader(flags) => exit_status(client::leader::run(&flags)),
+        Command::Leader(flags) => exit_status(wallaby_client::leader::run(&flags)),
         Command::Lease(flags) => exit_status(mount::move_lease(flags)),
         Command::ManPages { directory } => exit_status(completions::write_man_pages(&directory)),
-        Command::Members(flags) => exit_status(client::members::run(&flags)),
+        Command::Members(flags) => exit_status(wallaby_client::members::run(&flags)),
         Command::Mount(flags) => mount::run(flags).unwrap_or_else(|error| exit_status(Err(error))),
-        Command::Restore(flags) => exit_status(client::restore::run(&flags)),
-        Command::Scrub(flags) => exit_status(client::scrub::run(&flags)),
+        Command::Restore(flags) => exit_status(wallaby_client::restore::run(&flags)),
+        Command::Scrub(flags) => exit_status(wallaby_client::scrub::run(&flags)),
         Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
@@ -119,11 +119,11 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             }
             Err(error) => usage_error(&error),
         },
-        Command::Shell(flags) => exit_status(client::shell::run(&flags)),
-        Command::Status(flags) => exit_status(client::status::run(&flags)),
-        Command::Token(flags) => exit_status(client::token::run(&flags)),
-        Command::Top(flags) => exit_status(client::top::run(&flags)),
-        Command::Verify(flags) => exit_status(client::verify::run(&flags)),
+        Command::Shell(flags) => exit_status(wallaby_client::shell::run(&flags)),
+        Command::Status(flags) => exit_status(wallaby_client::status::run(&flags)),
+        Command::Token(flags) => exit_status(wallaby_client::token::run(&flags)),
+        Command::Top(flags) => exit_status(wallaby_client::top::run(&flags)),
+        Command::Verify(flags) => exit_status(wallaby_client::verify::run(&flags)),
         Command::Version => exit_status(version::run()),
     }
 }

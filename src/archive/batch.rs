@@ -20,10 +20,10 @@
 //! | 104 + s | | entries | one Zstandard frame (RFC 8878) |
 //!
 //! Each entry consists of its position (term, node, index; 24 bytes), a length (4 bytes), and the
-//! encoded [`delta`](wal::delta) from the Raft log. Entries without a delta are omitted.
+//! encoded [`delta`](wallaby_wal::delta) from the Raft log. Entries without a delta are omitted.
 
 use bytes::{Buf as _, Bytes};
-use wal::{
+use wallaby_wal::{
     ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, FenceDecision, Position, Settings,
 };
 

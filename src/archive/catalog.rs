@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wal::{RestoredFrom, Settings};
+use wallaby_wal::{RestoredFrom, Settings};
 
 use crate::error::{Error, catch_defect};
 use crate::log;

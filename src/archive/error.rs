@@ -47,7 +47,7 @@ pub enum Error {
     },
     /// The restored database has the recorded hash, but fails SQLite's integrity check.
     #[error("integrity check of the restored database: {0}")]
-    Integrity(#[from] sql::IntegrityError),
+    Integrity(#[from] wallaby_sql::IntegrityError),
     /// An object does not match the encryption key. A corrupt encryption header looks the same.
     #[error("cannot read {object}: {what}")]
     Key {
@@ -139,7 +139,7 @@ impl Error {
             self,
             Self::Ambiguous(_)
                 | Self::Corrupt { .. }
-                | Self::Integrity(sql::IntegrityError::Corrupt(_))
+                | Self::Integrity(wallaby_sql::IntegrityError::Corrupt(_))
                 | Self::Missing(_)
                 | Self::OutOfReach(_)
         )

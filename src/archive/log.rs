@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::io::Read as _;
 
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 use crate::batch::{BATCH_ENTRIES_MAX, Batch};
 use crate::error::{Error, catch_defect};

@@ -24,7 +24,7 @@ use std::io::{self, BufReader, BufWriter, Read, Seek as _, Write};
 use std::path::Path;
 
 use crc_fast::{CrcAlgorithm, Digest};
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 /// The header of an LTX file.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
-use wal::{CommitTime, PageCount, PageNumber, PageSize};
+use wallaby_wal::{CommitTime, PageCount, PageNumber, PageSize};
 
 use crate::error::Error;
 use crate::ltx::{self, LtxHeader, LtxWriter};

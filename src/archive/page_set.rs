@@ -1,6 +1,6 @@
 //! The set of pages that changed since the last page file.
 
-use wal::{Delta, PageNumber};
+use wallaby_wal::{Delta, PageNumber};
 
 use crate::batch::Batch;
 

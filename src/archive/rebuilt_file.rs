@@ -5,9 +5,9 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-use pages::PageHashes;
 use tempfile::NamedTempFile;
-use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_pages::PageHashes;
+use wallaby_wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
 
 use crate::error::Error;
 use crate::name::Name;
@@ -101,7 +101,8 @@ impl RebuiltFile {
         let offset = page.offset(self.hashes.page_size());
         if offset > 0 && offset.is_multiple_of(RUN_BYTES as u64) {
             let path = self.file.path();
-            platform::check_free_space(path, RUN_BYTES as u64).map_err(Error::file(path))?;
+            wallaby_platform::check_free_space(path, RUN_BYTES as u64)
+                .map_err(Error::file(path))?;
         }
         let is_contiguous = self.run_offset + self.run.len() as u64 == offset;
         if !is_contiguous || self.run.len() >= RUN_BYTES {
@@ -153,7 +154,10 @@ impl RebuiltFile {
         let mut image = vec![0; self.hashes.page_size().len()];
         let read = self.file.as_file().read_exact_at(&mut image, 0);
         read.map_err(Error::file(self.file.path()))?;
-        self.resize(pages::header_page_count(&image, self.hashes.page_count()))
+        self.resize(wallaby_pages::header_page_count(
+            &image,
+            self.hashes.page_count(),
+        ))
     }
 
     /// Syncs the file and renames it to `name`.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use wal::{Delta, DeltaHeader, FenceDecision, Position};
+use wallaby_wal::{Delta, DeltaHeader, FenceDecision, Position};
 
 use crate::batch::Batch;
 use crate::catalog::Catalog;

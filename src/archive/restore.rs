@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use wal::{CommitTime, DatabaseHash, Settings};
+use wallaby_wal::{CommitTime, DatabaseHash, Settings};
 
 use crate::catalog::Catalog;
 use crate::error::Error;

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};

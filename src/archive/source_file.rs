@@ -9,8 +9,8 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
-use wal::{FrameHeader, WalError, WalHeader, Walker};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
+use wallaby_wal::{FrameHeader, WalError, WalHeader, Walker};
 
 /// Why a file does not have one committed state.
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +141,7 @@ impl Wal {
         let [magic @ .., high, low] = head::<18>(main)?;
         // The database header stores 65,536 as 1.
         let size_field = u16::try_from(page_size.bytes()).unwrap_or(1);
-        if magic[..] != sql::MAGIC[..] || [high, low] != size_field.to_be_bytes() {
+        if magic[..] != wallaby_sql::MAGIC[..] || [high, low] != size_field.to_be_bytes() {
             return Err(SourceError::ForeignWal.into());
         }
         let mut walker = Walker::new(header);
@@ -214,7 +214,10 @@ fn is_in_use(database: &Path, suffix: &str) -> io::Result<bool> {
 }
 
 fn is_mounted(file: &Path) -> bool {
-    let mut types = file.ancestors().take(2).filter_map(platform::mounted_type);
+    let mut types = file
+        .ancestors()
+        .take(2)
+        .filter_map(wallaby_platform::mounted_type);
     types.any(|name| name == "fuse.wallaby")
 }
 

@@ -1,7 +1,7 @@
 //! Identifies the database state at an index of the Raft log.
 
 use bytes::Bytes;
-use wal::{
+use wallaby_wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, DeltaHeader, Fence, FenceDecision, Position,
     Settings,
 };

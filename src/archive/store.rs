@@ -19,7 +19,7 @@ use object_store::{
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Mutex;
 use url::Url;
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 use crate::address::{self, Backend, redact};
 use crate::encryption::{ArchiveKey, decrypt};

@@ -3,7 +3,7 @@
 //! The key `timelines/<timeline>-<index>-<kind>[-<argument>...].tag` carries all information, with
 //! decimal numbers. One listing thus reads all tags, and a tag has no content to be corrupted.
 
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 use crate::error::Error;
 use crate::name::TimelineId;

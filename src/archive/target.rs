@@ -7,7 +7,7 @@
 
 use std::ops::RangeInclusive;
 
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use wal::{
+use wallaby_wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageHash, PageNumber, PageSize, Position,
 };

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 /// The current wall-clock time.
 #[must_use]

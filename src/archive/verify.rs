@@ -37,7 +37,7 @@ pub fn verify(
     let mut restored = restore(catalog, timeline, target, scratch, progress)?;
     let duration = started.elapsed();
     progress("integrity check");
-    let unchecked = sql::check_integrity(scratch);
+    let unchecked = wallaby_sql::check_integrity(scratch);
     fs::remove_file(scratch).map_err(Error::file(scratch))?;
     restored.warnings.extend(unchecked?);
     Ok(Verified { restored, duration })

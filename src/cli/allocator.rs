@@ -13,7 +13,7 @@ use std::{io, thread};
 
 use mimalloc::MiMalloc;
 use mimalloc::sys::{mi_any_heap_contains, mi_option_purge_delay};
-use runtime::memory::MemoryLimit;
+use wallaby_runtime::memory::MemoryLimit;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator {
@@ -99,7 +99,7 @@ const HEADROOM_BYTES: u64 = 512 << 20;
 
 /// Makes SQLite use this allocator too. Must be the first thing that `main` does.
 pub(crate) fn share_with_sqlite() {
-    let is_shared = pages::use_global_allocator();
+    let is_shared = wallaby_pages::use_global_allocator();
     assert!(is_shared, "SQLite was used before its allocator was set");
 }
 
@@ -110,18 +110,18 @@ pub(crate) fn share_with_sqlite() {
 /// therefore released as soon as it is free.
 pub(crate) fn release_periodically(limit: MemoryLimit) -> io::Result<()> {
     let usual_delay_ms = mimalloc::option_get(mi_option_purge_delay);
-    platform::system_heap::configure();
+    wallaby_platform::system_heap::configure();
     let thread = thread::Builder::new().name("allocator".to_owned());
     let started = thread.spawn(move || {
         loop {
-            let resident_bytes = platform::resident_bytes().unwrap_or(0);
+            let resident_bytes = wallaby_platform::resident_bytes().unwrap_or(0);
             let is_scarce = resident_bytes + HEADROOM_BYTES > limit.bytes();
             let was_scarce = ALLOCATOR.set_scarce(is_scarce);
             // Without a delay, mimalloc does not look for memory that was freed earlier.
             mimalloc::collect(is_scarce && !was_scarce);
             let delay_ms = if is_scarce { 0 } else { usual_delay_ms };
             mimalloc::option_set(mi_option_purge_delay, delay_ms);
-            platform::system_heap::trim();
+            wallaby_platform::system_heap::trim();
             thread::sleep(RELEASE_INTERVAL);
         }
     });

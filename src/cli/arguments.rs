@@ -148,7 +148,7 @@ fn json_value(argument: &OsString) -> Option<bool> {
     let flag = argument.to_str()?.strip_prefix('-')?;
     match flag.trim_start_matches('-').strip_prefix("json")? {
         "" => Some(true),
-        rest => client::switch(rest.strip_prefix('=')?).ok(),
+        rest => wallaby_client::switch(rest.strip_prefix('=')?).ok(),
     }
 }
 

@@ -19,11 +19,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use archive::BackupAddress;
-use ops::AutoBackupOptions;
-use ops::env_vars::{self, Syntax};
-use runtime::unknown_field::UnknownField;
 use serde_json::Value;
+use wallaby_archive::BackupAddress;
+use wallaby_ops::AutoBackupOptions;
+use wallaby_ops::env_vars::{self, Syntax};
+use wallaby_runtime::unknown_field::UnknownField;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 use crate::cli::flag_values::{DurationError, parse_duration};

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
-use client::output;
 use serde_json::json;
+use wallaby_client::output;
 
 use super::flags::CommandLine;
 

@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use host::HostConfig;
-use ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
-use runtime::config::{DatabaseConfig, ELECTION_TIMEOUT};
+use wallaby_host::HostConfig;
 use wallaby_http::QueueOptions;
+use wallaby_ops::{DiscoveryOptions, MaintenanceOptions, WebhookOptions};
+use wallaby_runtime::config::{DatabaseConfig, ELECTION_TIMEOUT};
 
 use crate::cli::address::{check_host_port, has_scheme, with_default_ports};
 use crate::cli::config_error::{ConfigError, ValueError, check_duration, check_range};

@@ -78,7 +78,7 @@ pub(crate) enum ValueError {
     SelfJoin,
     #[error("the static build cannot load extensions; see `wallaby help install`")]
     StaticBuild,
-    #[error("must be at least {}MiB", runtime::memory::MemoryLimit::MIN_BYTES >> 20)]
+    #[error("must be at least {}MiB", wallaby_runtime::memory::MemoryLimit::MIN_BYTES >> 20)]
     TooLittleMemory,
     #[error("must be at least {0:?}")]
     TooShort(Duration),
@@ -87,7 +87,7 @@ pub(crate) enum ValueError {
     #[error("cannot resolve {addr}: {source}")]
     Unresolvable { addr: String, source: io::Error },
     #[error(transparent)]
-    Webhook(#[from] ops::WebhookConfigError),
+    Webhook(#[from] wallaby_ops::WebhookConfigError),
 }
 
 impl ConfigError {

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use host::DatabasesConfig;
+use wallaby_host::DatabasesConfig;
 
 use crate::cli::flag_values::parse_timeout;
 

@@ -1,7 +1,7 @@
 //! The peer discovery flags of `wallaby serve`, which are the same as rqlited's.
 
-use host::HostConfig;
-use ops::DiscoveryOptions;
+use wallaby_host::HostConfig;
+use wallaby_ops::DiscoveryOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 

@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use sql::{ExtensionError, Extensions};
+use wallaby_sql::{ExtensionError, Extensions};
 
 /// The limit on the unpacked size of all archives, ten times the largest known collection.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;

@@ -2,10 +2,10 @@
 //!
 //! `config` validates the values, and `arguments` handles the Go-style flag syntax.
 
-use client::switch;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
+use wallaby_client::switch;
 
 use clap::builder::TypedValueParser as _;
 
@@ -59,11 +59,11 @@ pub(crate) enum Command {
         shell: clap_complete::Shell,
     },
     /// Write an online backup of the database to a file.
-    Backup(client::backup::BackupFlags),
+    Backup(wallaby_client::backup::BackupFlags),
     /// Print the change feed, or manage change data capture with `enable`, `disable` and `status`.
-    Changes(client::changes::ChangesFlags),
+    Changes(wallaby_client::changes::ChangesFlags),
     /// Create, list, fork and delete named databases.
-    Database(client::database::DatabaseFlags),
+    Database(wallaby_client::database::DatabaseFlags),
     /// Run a local three-node cluster, kill its leader, and verify that the nodes stay identical.
     Demo(DemoFlags),
     /// Read a password from stdin, and print its hash for the -auth file.
@@ -74,7 +74,7 @@ pub(crate) enum Command {
         words: Vec<String>,
     },
     /// Load a SQLite database file or an SQL dump into a running cluster.
-    Import(client::import::ImportFlags),
+    Import(wallaby_client::import::ImportFlags),
     /// Inspect a WAL, a database or a data directory; see `wallaby inspect -h`.
     Inspect {
         /// Arguments, as for `wal-inspect`.
@@ -94,29 +94,29 @@ pub(crate) enum Command {
         directory: PathBuf,
     },
     /// Show the leader, or transfer leadership with `move`.
-    Leader(client::leader::LeaderFlags),
+    Leader(wallaby_client::leader::LeaderFlags),
     /// Move a mounted application to a standby with `move`.
     Lease(LeaseFlags),
     /// List the members, `add`, `remove NODE` or `promote NODE`, or `finalize` an upgrade.
-    Members(client::members::MembersFlags),
+    Members(wallaby_client::members::MembersFlags),
     /// Mount the database as a file for unmodified SQLite programs.
     Mount(MountFlags),
     /// Restore the database from a backup, or from an archive at a point in time.
-    Restore(client::restore::RestoreFlags),
+    Restore(wallaby_client::restore::RestoreFlags),
     /// Verify the files of all replicas on all nodes now, and repair them.
-    Scrub(client::scrub::ScrubFlags),
+    Scrub(wallaby_client::scrub::ScrubFlags),
     /// Run SQL interactively, from stdin or from arguments.
-    Shell(client::shell::ShellFlags),
+    Shell(wallaby_client::shell::ShellFlags),
     /// Show the cluster's health, with a remedy for each problem.
-    Status(client::status::StatusFlags),
+    Status(wallaby_client::status::StatusFlags),
     /// Show the statements that cost the most.
-    Top(client::top::TopFlags),
+    Top(wallaby_client::top::TopFlags),
     /// Issue or revoke the tokens of a named database.
-    Token(client::token::TokenFlags),
+    Token(wallaby_client::token::TokenFlags),
     /// Maintain an archive: take a snapshot, select a timeline, manage keys.
-    Archive(client::archive_admin::ArchiveFlags),
+    Archive(wallaby_client::archive_admin::ArchiveFlags),
     /// Check an archive's recovery window, and run a trial restore.
-    Verify(client::verify::VerifyFlags),
+    Verify(wallaby_client::verify::VerifyFlags),
     /// Print the versions of Wallaby, SQLite and openraft.
     Version,
 }

@@ -27,7 +27,7 @@ pub(crate) fn run() -> Result<(), HashError> {
     let stdin = std::io::stdin();
     let mut line = String::new();
     if stdin.is_terminal() {
-        let ask = |prompt| client::prompt_password(prompt).map_err(HashError::Input);
+        let ask = |prompt| wallaby_client::prompt_password(prompt).map_err(HashError::Input);
         line = ask("Password: ")?;
         if ask("Repeat the password: ")? != line {
             return Err(HashError::Mismatch);
@@ -37,7 +37,7 @@ pub(crate) fn run() -> Result<(), HashError> {
         bounded.read_line(&mut line).map_err(HashError::Input)?;
     }
     let hash = password::hash(line.trim_end_matches(['\r', '\n']))?;
-    client::output::report(&hash, &serde_json::json!({ "hash": hash }));
+    wallaby_client::output::report(&hash, &serde_json::json!({ "hash": hash }));
     Ok(())
 }
 

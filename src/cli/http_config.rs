@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use runtime::auth::{CredentialStore as _, Credentials, Permission};
 use wallaby_http::auth::users::{self, Users, UsersError};
 use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
+use wallaby_runtime::auth::{CredentialStore as _, Credentials, Permission};
 
 use crate::cli::backup_settings::OFF;
 use crate::cli::config_error::{ConfigError, ValueError, check_duration};
@@ -51,7 +51,7 @@ pub(crate) enum HttpFileError {
     Tls(#[from] TlsError),
     /// The TLS files for the OpenTelemetry collector are unusable.
     #[error(transparent)]
-    OtlpTls(#[from] transport::ClientTlsError),
+    OtlpTls(#[from] wallaby_transport::ClientTlsError),
     #[error("-auth: {0}")]
     Users(#[from] UsersError),
 }
@@ -248,7 +248,7 @@ const PASSWORD_BYTES_MAX: u64 = 4096;
 /// Returns the users file as the node's credential store.
 pub(crate) fn credential_store(
     options: &HttpOptions,
-) -> Option<Arc<dyn runtime::auth::CredentialStore>> {
+) -> Option<Arc<dyn wallaby_runtime::auth::CredentialStore>> {
     let users = options.users.clone()?;
     Some(users)
 }

@@ -1,8 +1,8 @@
 //! The HTTP flags of `wallaby serve`. Flags that rqlited also has keep its names and meanings.
 
-use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
+use wallaby_client::switch;
 
 use crate::cli::flag_values::parse_duration;
 use crate::cli::otlp_flags::OtlpFlags;

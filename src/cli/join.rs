@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use host::HostConfig;
-use replica::has_joined;
-use runtime::auth::Credentials;
-use runtime::blocking::blocking;
-use runtime::bootstrap::{Discovery, DiscoveryResult};
+use wallaby_host::HostConfig;
+use wallaby_replica::has_joined;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::bootstrap::{Discovery, DiscoveryResult};
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ enum LookupError {
     #[error(transparent)]
     Http(#[from] Box<ureq::Error>),
     #[error(transparent)]
-    Tls(#[from] Box<client::ClientError>),
+    Tls(#[from] Box<wallaby_client::ClientError>),
     #[error("the node advertises {0}, as this node does; set -raft-adv-addr on both")]
     OwnAddress(String),
     #[error("unexpected response {0}")]
@@ -171,7 +171,7 @@ impl fmt::Debug for UrlDiscovery {
 
 /// Reads the target's Raft address from its `/status` endpoint.
 fn lookup(target: &str, options: &Targets) -> Result<String, LookupError> {
-    let tls = client::tls_config(options.ca_file.as_deref());
+    let tls = wallaby_client::tls_config(options.ca_file.as_deref());
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(options.interval))
         .tls_config(tls.map_err(Box::new)?)

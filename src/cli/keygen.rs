@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use client::output;
 use serde_json::json;
-use transport::{ClusterKey, TransportError};
+use wallaby_client::output;
+use wallaby_transport::{ClusterKey, TransportError};
 
 /// Writes a new key to `file`, readable only by its owner, and prints instructions.
 ///

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use replica::Database;
-use runtime::checks::{Check, Problem};
-use runtime::counters::Count;
 use wallaby_http::Report;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::Count;
 
 /// The writer for the log. Each call of `write` must pass whole lines.
 pub(crate) struct Stderr;

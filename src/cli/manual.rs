@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::{Command, Stdio};
 
-use client::output;
 use serde_json::{Value, json};
+use wallaby_client::output;
 use wallaby_http::{MANUAL, Page, SearchError, Topic, search_manual};
 
 /// The reason the manual could not be printed.

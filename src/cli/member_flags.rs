@@ -1,10 +1,10 @@
 //! The membership flags of `wallaby serve`: the node's role, and when nodes are removed. The names
 //! and defaults are rqlited's.
 
-use client::switch;
 use std::time::Duration;
+use wallaby_client::switch;
 
-use host::HostConfig;
+use wallaby_host::HostConfig;
 
 use crate::cli::flag_values::parse_timeout;
 

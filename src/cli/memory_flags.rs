@@ -1,8 +1,8 @@
 //! The flags of `wallaby serve` that limit memory. `-memory-limit` sets the defaults of the others.
 
-use host::HostConfig;
-use runtime::memory::MemoryLimit;
+use wallaby_host::HostConfig;
 use wallaby_http::HttpOptions;
+use wallaby_runtime::memory::MemoryLimit;
 
 use crate::cli::config_error::{ConfigError, ValueError, check_range};
 use crate::cli::flag_values::parse_size;
@@ -121,7 +121,7 @@ impl MemoryFlags {
 
     /// The given limit, or else the one of the system, if it is known.
     fn limit(&self) -> Result<Option<MemoryLimit>, ConfigError> {
-        let available = platform::memory_limit_bytes();
+        let available = wallaby_platform::memory_limit_bytes();
         let source = match (self.memory_limit, available) {
             (Some(bytes), _) if bytes < MemoryLimit::MIN_BYTES => ValueError::TooLittleMemory,
             (Some(bytes), Some(available)) if bytes > available => {

@@ -8,14 +8,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use client::{ClientError, ClusterFlags, output, switch};
-use host::{DatabaseError, DatabaseName};
-use mount::{
-    BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loader, MountConfig, MountError,
-};
 use serde_json::json;
 use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
+use wallaby_client::{ClientError, ClusterFlags, output, switch};
+use wallaby_host::{DatabaseError, DatabaseName};
+use wallaby_mount::{
+    BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loader, MountConfig, MountError,
+};
 
 use crate::cli::flag_values::parse_timeout;
 use crate::cli::log_output;
@@ -159,7 +159,7 @@ fn databases(flags: &MountFlags) -> Result<BTreeMap<String, PathBuf>, MountComma
 
 /// Runs a mount until a signal stops it or its command exits.
 pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> {
-    if !platform::SUPPORTS_MOUNTS {
+    if !wallaby_platform::SUPPORTS_MOUNTS {
         return Err(MountCommandError::Unsupported);
     }
     // The credentials and the notifications to systemd belong to the mount.
@@ -198,9 +198,9 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
         loader: Box::new(Importer(flags.cluster)),
     };
     let status = if flags.rebind {
-        mount::rebind(&config).map(|()| ExitCode::SUCCESS)
+        wallaby_mount::rebind(&config).map(|()| ExitCode::SUCCESS)
     } else {
-        mount::run(config)
+        wallaby_mount::run(config)
     };
     log_output::flush();
     Ok(status?)
@@ -209,7 +209,7 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
 /// Runs the process between a mount and its command.
 pub(crate) fn run_keeper(command: impl Iterator<Item = OsString>) -> Result<ExitCode, MountError> {
     start_logging(LevelFilter::WARN);
-    let status = mount::run_keeper(command);
+    let status = wallaby_mount::run_keeper(command);
     log_output::flush();
     status
 }
@@ -220,7 +220,7 @@ pub(crate) fn move_lease(mut flags: LeaseFlags) -> Result<(), MountCommandError>
     let database = database.as_deref().unwrap_or(DEFAULT_DATABASE);
     check_name(database)?;
     let cluster = cluster_config(&mut flags.cluster, None)?;
-    let holder = mount::move_lease(&cluster, database, flags.mount)?;
+    let holder = wallaby_mount::move_lease(&cluster, database, flags.mount)?;
     output::report(
         format_args!("{holder} holds the lease."),
         &json!({ "holder": holder }),
@@ -250,7 +250,7 @@ fn conceal_credentials(flags: &ClusterFlags, variables: &[&str]) -> io::Result<(
     let arguments = std::env::args_os().filter_map(|argument| argument.into_string().ok());
     let has_secret = |argument: &String| secrets.iter().any(|secret| argument.contains(*secret));
     let arguments: Vec<_> = arguments.filter(has_secret).collect();
-    platform::processes::conceal_secrets(|entry| {
+    wallaby_platform::processes::conceal_secrets(|entry| {
         arguments.iter().any(|argument| argument == entry)
             || entry
                 .split_once('=')
@@ -328,7 +328,9 @@ impl Loader for Importer {
     }
 
     fn load(&self, database: &str, file: &Path) -> Result<(), BoxError> {
-        Ok(client::import::load_into_empty(&self.0, database, file)?)
+        Ok(wallaby_client::import::load_into_empty(
+            &self.0, database, file,
+        )?)
     }
 
     fn have_same_data(&self, files: [&Path; 2]) -> bool {

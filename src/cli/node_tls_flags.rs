@@ -1,10 +1,10 @@
 //! The flags of `wallaby serve` that authenticate nodes with the operator's own certificates. The
 //! names and meanings are rqlited's.
 
-use client::switch;
 use std::path::PathBuf;
+use wallaby_client::switch;
 
-use transport::CertificateOptions;
+use wallaby_transport::CertificateOptions;
 
 use crate::cli::config_error::ConfigError;
 

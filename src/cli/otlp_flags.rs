@@ -1,12 +1,12 @@
 //! The OpenTelemetry flags of `wallaby serve`. The names, meanings and error messages are
 //! rqlited's.
 
-use client::switch;
 use std::path::PathBuf;
 use std::time::Duration;
+use wallaby_client::switch;
 
-use transport::ClientTls;
 use wallaby_http::OtlpOptions;
+use wallaby_transport::ClientTls;
 
 use crate::cli::address::check_host_port;
 use crate::cli::config_error::ConfigError;

@@ -5,7 +5,7 @@
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
-use client::{InvalidSwitch, switch};
+use wallaby_client::{InvalidSwitch, switch};
 
 use crate::cli::flag_values::{DurationError, parse_timeout};
 

@@ -7,15 +7,15 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
 
-use host::Host;
-use ops::{
+use wallaby_host::Host;
+use wallaby_http::{HttpOptions, Report};
+use wallaby_ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
 };
-use platform::ServiceState;
-use replica::take_data_dir;
-use sql::STACK_BYTES;
-use wallaby_http::{HttpOptions, Report};
+use wallaby_platform::ServiceState;
+use wallaby_replica::take_data_dir;
+use wallaby_sql::STACK_BYTES;
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
@@ -29,7 +29,7 @@ use crate::cli::{allocator, compared_settings, join, log_output, logging};
 pub(crate) enum ServeError {
     /// An archive or backup location is invalid, or the backup to restore is missing.
     #[error(transparent)]
-    Store(#[from] archive::Error),
+    Store(#[from] wallaby_archive::Error),
     /// The discovery configuration is invalid.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
@@ -49,7 +49,7 @@ pub(crate) enum ServeError {
     },
     /// The node cannot open or close.
     #[error(transparent)]
-    Node(#[from] runtime::error::Error),
+    Node(#[from] wallaby_runtime::error::Error),
     /// The node failed permanently while running.
     #[error("out of service: {0}")]
     OutOfService(String),
@@ -70,8 +70,8 @@ pub(crate) enum ServeError {
 }
 
 /// Fits the HTTP connections into the open file limit, and the open databases into the rest.
-fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) {
-    let available = platform::raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
+fn divide_descriptors(host: &mut wallaby_host::HostConfig, connections_max: &mut usize) {
+    let available = wallaby_platform::raise_open_file_limit().saturating_sub(RESERVED_DESCRIPTORS);
     if *connections_max > available {
         tracing::warn!(
             connections_max = available,
@@ -81,7 +81,7 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
     }
     let left = available.saturating_sub(*connections_max) + RESERVED_DESCRIPTORS / 2;
     let fitting = (left / DESCRIPTORS_PER_DATABASE)
-        .min(platform::threads_max() / THREADS_PER_DATABASE)
+        .min(wallaby_platform::threads_max() / THREADS_PER_DATABASE)
         .max(1);
     if host.databases.open_max > Some(fitting) {
         tracing::warn!(
@@ -97,9 +97,9 @@ fn divide_descriptors(host: &mut host::HostConfig, connections_max: &mut usize) 
 
 /// Runs a node until SIGTERM or SIGINT, or until it goes out of service.
 pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
-    platform::prepare_for_many_threads();
+    wallaby_platform::prepare_for_many_threads();
     // Archives and backups in a directory hold all data, and the key that signs tokens.
-    platform::make_new_files_private();
+    wallaby_platform::make_new_files_private();
     logging::start(config.log);
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;
@@ -164,12 +164,12 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
 /// Checks `-auth`, the keys and the extensions, without changing the data directory or a store.
 fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
     let has_users = config.host.credential_store.is_some();
-    replica::check_auth(&config.host.database, has_users)?;
+    wallaby_replica::check_auth(&config.host.database, has_users)?;
     if let Some(file) = &config.host.cluster_key {
-        transport::ClusterKey::read(file).map_err(runtime::error::Error::from)?;
+        wallaby_transport::ClusterKey::read(file).map_err(wallaby_runtime::error::Error::from)?;
     }
     if let Some(file) = &config.stores.archive_key {
-        archive::ArchiveKey::read(file)?;
+        wallaby_archive::ArchiveKey::read(file)?;
     }
     if !config.extensions.is_empty() {
         let what = "cannot create a temporary directory for the extensions";
@@ -187,7 +187,7 @@ fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
 /// Short queries run on the workers, except on one that stays free in case the disk hangs. A small
 /// machine gets an additional worker, so that queries can still use every CPU. Tokio's usual
 /// variable replaces the number of CPUs.
-fn divide_cpus(host: &mut host::HostConfig) -> usize {
+fn divide_cpus(host: &mut wallaby_host::HostConfig) -> usize {
     let chosen = std::env::var("TOKIO_WORKER_THREADS")
         .ok()
         .and_then(|value| value.parse().ok());
@@ -305,7 +305,7 @@ fn reports(discovery: Option<Discovery>, webhook: Option<&Webhook>) -> Vec<Repor
 }
 
 fn notify_systemd(state: ServiceState) {
-    if let Err(error) = platform::notify_service_manager(state) {
+    if let Err(error) = wallaby_platform::notify_service_manager(state) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }
@@ -328,7 +328,7 @@ fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError
 
 /// Kills this process when its parent exits, so that a killed demo or test leaves no nodes behind.
 fn die_with(parent: u32) -> Result<(), ServeError> {
-    platform::die_with_parent().map_err(|source| ServeError::System {
+    wallaby_platform::die_with_parent().map_err(|source| ServeError::System {
         what: "cannot watch the parent process",
         source,
     })?;

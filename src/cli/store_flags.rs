@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use archive::{ClusterName, Retention, redact};
-use ops::{ArchiveOptions, AutoBackupOptions};
+use wallaby_archive::{ClusterName, Retention, redact};
+use wallaby_ops::{ArchiveOptions, AutoBackupOptions};
 
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::backup_settings::OFF;
@@ -58,7 +58,7 @@ pub(crate) struct StoreFlags {
     /// This cluster replaces the one that -auto-restore copies, so the tokens of that one stay
     /// valid. Implied if it continues the same -archive under the same -cluster-name.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = client::switch, value_name = "BOOL")]
+        default_missing_value = "true", value_parser = wallaby_client::switch, value_name = "BOOL")]
     auto_restore_replaces: bool,
     /// Name that the archive and automatic backups record. A cluster with another name, or none,
     /// can neither write to them nor restore from them. Must be the same on every voter.

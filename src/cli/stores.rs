@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use archive::{self, ArchiveKey, BackupStore, ClusterName, Store};
-use host::HostConfig;
-use ops::{
-    self, ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
+use wallaby_archive::{ArchiveKey, BackupStore, ClusterName, Store};
+use wallaby_host::HostConfig;
+use wallaby_ops::{
+    ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
     MaintenanceOptions, RestoreSource, SourceArchive,
 };
-use pages::StartLock;
-use replica::Database;
+use wallaby_pages::StartLock;
+use wallaby_replica::Database;
 
 use crate::cli::backup_config::RestoreFrom;
 use crate::cli::store_flags::StoreConfig;
@@ -34,7 +34,10 @@ impl Stores {
     /// # Errors
     ///
     /// A URL or a key file is invalid, or the backup to restore is missing.
-    pub(crate) fn open(config: StoreConfig, data_dir: &Path) -> Result<Self, archive::Error> {
+    pub(crate) fn open(
+        config: StoreConfig,
+        data_dir: &Path,
+    ) -> Result<Self, wallaby_archive::Error> {
         let key = config.archive_key.as_deref().map(ArchiveKey::read);
         let key = key.transpose()?;
         let archive = config.archive.as_deref().map(Store::create).transpose()?;
@@ -42,11 +45,13 @@ impl Stores {
         let backup = config.backup.map(|config| {
             BackupStore::open(&config.address).map(|backup_store| (backup_store, config))
         });
-        let is_pending = data_dir.join(ops::RESTORE_PENDING).exists();
+        let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
         let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
         let own_url = archive.as_ref().map(Store::url);
         let other = match &config.restore {
-            Some(RestoreFrom::Archive(address)) if own_url != Some(&archive::redact(address)) => {
+            Some(RestoreFrom::Archive(address))
+                if own_url != Some(&wallaby_archive::redact(address)) =>
+            {
                 Some(SourceArchive {
                     address: address.clone(),
                     key: config.restore_key.clone(),
@@ -105,18 +110,18 @@ impl Stores {
         let upload_bytes = database.config().memory.upload_bytes();
         let own = self.archive.as_ref().map(|(store, _)| store.clone());
         let archiver = self.archive.map(|(store, options)| {
-            ops::archive(database, store.with_upload_memory(upload_bytes), options)
+            wallaby_ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
         operations.attach(database, archiver.as_ref());
         let backup = self.backup.map(|(backup_store, options)| {
-            ops::back_up(
+            wallaby_ops::back_up(
                 database,
                 backup_store.with_upload_memory(upload_bytes),
                 options,
             )
         });
         let restore = self.restore.map(|from| {
-            ops::restore(
+            wallaby_ops::restore(
                 database,
                 from,
                 own,
@@ -132,7 +137,7 @@ fn source(
     from: RestoreFrom,
     key: Option<&Path>,
     own: Option<&Store>,
-) -> Result<Option<RestoreSource>, archive::Error> {
+) -> Result<Option<RestoreSource>, wallaby_archive::Error> {
     let (address, continue_on_failure) = match from {
         RestoreFrom::Archive(address) => {
             let key = key.map(ArchiveKey::read).transpose()?;
@@ -145,7 +150,7 @@ fn source(
         RestoreFrom::File(file) => {
             return match file.metadata() {
                 Ok(_) => Ok(Some(RestoreSource::File(file))),
-                Err(source) => Err(archive::Error::File { file, source }),
+                Err(source) => Err(wallaby_archive::Error::File { file, source }),
             };
         }
         RestoreFrom::BackupStore(address, continue_on_failure) => (address, continue_on_failure),

@@ -1,11 +1,11 @@
 //! The interval, timeout and retry flags of `wallaby serve`. The names are rqlited's, and so are
 //! the defaults unless the help text says otherwise.
 
-use client::switch;
 use std::time::Duration;
+use wallaby_client::switch;
 
-use ops::MaintenanceOptions;
 use tracing::level_filters::LevelFilter;
+use wallaby_ops::MaintenanceOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError, check_range};
 use crate::cli::flag_values::parse_duration;

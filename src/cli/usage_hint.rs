@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use client::import::is_sqlite;
+use wallaby_client::import::is_sqlite;
 
 /// A likely mistake, with the command to run instead.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

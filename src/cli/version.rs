@@ -9,11 +9,11 @@ use std::io::Write;
 /// When stdout cannot be written.
 pub(crate) fn run() -> std::io::Result<()> {
     let version = env!("CARGO_PKG_VERSION");
-    let sqlite = pages::library_version();
+    let sqlite = wallaby_pages::library_version();
     let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
-    let protocol = transport::VersionRange::SUPPORTED.newest().0;
-    let log = raft_log::log::VERSION;
-    let delta = wal::DELTA_VERSION;
+    let protocol = wallaby_transport::VersionRange::SUPPORTED.newest().0;
+    let log = wallaby_raft_log::log::VERSION;
+    let delta = wallaby_wal::DELTA_VERSION;
     let text = format!(
         "wallaby {version}\ncommit {commit}\nsqlite {sqlite}\nopenraft {OPENRAFT_VERSION}\n\
          formats protocol {protocol}, log {log}, delta {delta}"
@@ -25,7 +25,11 @@ pub(crate) fn run() -> std::io::Result<()> {
         "openraft": OPENRAFT_VERSION,
         "formats": { "protocol": protocol, "log": log, "delta": delta },
     });
-    writeln!(std::io::stdout(), "{}", client::output::select(text, &json))
+    writeln!(
+        std::io::stdout(),
+        "{}",
+        wallaby_client::output::select(text, &json)
+    )
 }
 
 /// Must match the version pinned in Cargo.toml, because openraft does not expose it at run time.

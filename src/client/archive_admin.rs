@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use archive::{
+use serde_json::json;
+use wallaby_archive::{
     ArchiveKey, Catalog, Depth, Folder, Mark, Store, Tag, TagKind, Timeline, TimelineId, Window,
 };
-use serde_json::json;
 
 use crate::archive_databases::{CATALOG_ID, Named, Outcomes, Output, in_parallel, query_catalog};
 use crate::archive_flags::{TimelineFlags, with_spinner};
@@ -111,7 +111,7 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let selected = timelines.choose(Some(id))?;
     let catalog = selected.head.and_then(|head| head.state?.settings.catalog);
     let catalog = catalog.filter(|_| database.is_none_or(str::is_empty));
-    let mark = Mark::Selected(archive::timestamp::now().0);
+    let mark = Mark::Selected(wallaby_archive::timestamp::now().0);
     if catalog.is_some() {
         mark.create(&store)?;
     }
@@ -181,7 +181,7 @@ fn has_copied_volume(timelines: &Catalog, selected: &Timeline) -> bool {
         .filter(|other| !timelines.contains(selected, other));
     rivals.any(|rival| {
         let reason = rival.record.as_ref().map(|record| record.reason);
-        writer(rival) == writer(selected) || reason == Some(archive::Reason::Recovery)
+        writer(rival) == writer(selected) || reason == Some(wallaby_archive::Reason::Recovery)
     })
 }
 
@@ -198,7 +198,7 @@ fn wait_for_review(store: &Store, mark: &Mark, timeout: Duration) -> Result<(), 
 }
 
 /// Selects the timeline that has all commits of `group`, unless the default one is that group's.
-fn select_group(store: &Store, group: Option<u128>) -> Result<(), archive::Error> {
+fn select_group(store: &Store, group: Option<u128>) -> Result<(), wallaby_archive::Error> {
     let catalog = Catalog::load(store)?;
     let mut own = Vec::from_iter(catalog.timelines());
     own.retain(|timeline| group.is_some() && writer(timeline) == group);
@@ -214,7 +214,7 @@ fn select_group(store: &Store, group: Option<u128>) -> Result<(), archive::Error
         .rfind(|newest| own.iter().all(|other| catalog.contains(newest, other)))
     {
         Some(newest) => catalog.select(newest.id()),
-        None => Err(archive::Error::Ambiguous(
+        None => Err(wallaby_archive::Error::Ambiguous(
             own.iter().map(ToString::to_string).collect(),
         )),
     }
@@ -244,7 +244,7 @@ fn acknowledge(
 ) -> Result<(), ClientError> {
     let catalog = &Catalog::load(&store.cached())?;
     let timeline = match catalog.choose(id) {
-        Err(archive::Error::Empty) if !store.is_default() => {
+        Err(wallaby_archive::Error::Empty) if !store.is_default() => {
             return Err(ClientError::ArchiveLacksDatabase);
         }
         timeline => timeline?,
@@ -288,7 +288,7 @@ fn acknowledge(
 }
 
 /// Has the cluster wake a named database, which otherwise would not see its new tags.
-fn request_review(store: &Store) -> Result<(), archive::Error> {
+fn request_review(store: &Store) -> Result<(), wallaby_archive::Error> {
     if store.is_default() {
         return Ok(());
     }
@@ -367,7 +367,7 @@ impl Snapshots {
         });
     }
 
-    fn request(&self, store: &Store) -> Result<Requested, archive::Error> {
+    fn request(&self, store: &Store) -> Result<Requested, wallaby_archive::Error> {
         let end = self.end(store)?;
         if let Some((timeline, index)) = end {
             Tag::create(&store.on(timeline), index, TagKind::SnapshotRequest)?;
@@ -376,13 +376,13 @@ impl Snapshots {
         Ok(end)
     }
 
-    fn end(&self, store: &Store) -> Result<Requested, archive::Error> {
+    fn end(&self, store: &Store) -> Result<Requested, wallaby_archive::Error> {
         match Catalog::load(store)?.choose(self.timeline) {
             Ok(timeline) => Ok(Some((
                 timeline.id(),
                 timeline.head.map_or(0, |head| head.index),
             ))),
-            Err(archive::Error::Empty) => Ok(None),
+            Err(wallaby_archive::Error::Empty) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use archive::{Catalog, Store, Target, TimelineId};
 use serde_json::{Value, json};
+use wallaby_archive::{Catalog, Store, Target, TimelineId};
 
 use crate::archive_flags::{scratch_dir, with_spinner};
 use crate::error::ClientError;
@@ -212,7 +212,7 @@ pub(crate) fn in_parallel<'a, T: Send>(
 }
 
 /// The IDs in the archive, or `None` if its cluster has no catalog.
-fn named_ids(root: &Store) -> Result<Option<Vec<String>>, archive::Error> {
+fn named_ids(root: &Store) -> Result<Option<Vec<String>>, wallaby_archive::Error> {
     let mut ids = root.database_ids()?;
     // A directory can hold stray files.
     ids.retain(|id| id.len() == CATALOG_ID.len());
@@ -257,7 +257,7 @@ pub(crate) fn query_catalog(
 ) -> Result<BTreeMap<String, Option<String>>, ClientError> {
     let directory = scratch_dir(scratch)?;
     let file = directory.path().join("catalog.db");
-    archive::restore(
+    wallaby_archive::restore(
         &Catalog::load(&store.cached())?,
         timeline,
         Target::Newest,
@@ -271,7 +271,7 @@ pub(crate) fn query_catalog(
 }
 
 /// The name of a database that the catalog does not list, if a restore could bring it back.
-fn restorable_name(store: &Store) -> Result<Option<String>, archive::Error> {
+fn restorable_name(store: &Store) -> Result<Option<String>, wallaby_archive::Error> {
     for timeline in Catalog::load(store)?.timelines() {
         if timeline.had_snapshot()? {
             return store.label();

@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use archive::{
-    ArchiveKey, Catalog, ClusterName, Restored, Store, Target, TimelineId, Window, timestamp,
-};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use wallaby_archive::{
+    ArchiveKey, Catalog, ClusterName, Restored, Store, Target, TimelineId, Window, timestamp,
+};
 
 use crate::error::{ClientError, UsageError};
 
@@ -121,7 +121,7 @@ pub(crate) fn print_windows(
     windows: &[Window],
     mut print_line: impl FnMut(String),
 ) -> Result<(), ClientError> {
-    let default = catalog.choose(None).ok().map(archive::Timeline::id);
+    let default = catalog.choose(None).ok().map(wallaby_archive::Timeline::id);
     for window in windows {
         let mark = if default == Some(window.timeline) {
             " (default)"
@@ -178,7 +178,7 @@ pub(crate) fn with_spinner<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T
 }
 
 /// Parses the value of `-at`.
-pub(crate) fn past_time(text: &str) -> Result<wal::CommitTime, UsageError> {
+pub(crate) fn past_time(text: &str) -> Result<wallaby_wal::CommitTime, UsageError> {
     let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.to_owned()))?;
     // Most likely a local time. The newest state would include the mistake that is being undone.
     if time > timestamp::now() {

@@ -99,7 +99,7 @@ pub(crate) fn save(
     if file.exists() && !may_replace {
         return Err(UsageError::FileExists(file.to_owned()).into());
     }
-    archive::check_leftovers(file)?;
+    wallaby_archive::check_leftovers(file)?;
     let mut partial = file.to_owned().into_os_string();
     partial.push(".part");
     let partial = PathBuf::from(partial);

@@ -3,10 +3,10 @@
 mod create;
 mod recover;
 
-use archive::timestamp;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
+use wallaby_archive::timestamp;
 
 use crate::address;
 use crate::archive_flags::past_time;

@@ -11,7 +11,7 @@ use ureq::http::StatusCode;
 pub enum ClientError {
     /// The archive lacks the requested state, or its object store is unavailable.
     #[error(transparent)]
-    Archive(#[from] archive::Error),
+    Archive(#[from] wallaby_archive::Error),
     /// The recovery window has a gap or an unusable object; carries the first one.
     #[error("the recovery window has a problem: {0}; see `wallaby help recovery`")]
     ArchiveDefect(String),
@@ -258,7 +258,7 @@ pub enum UsageError {
     MissingClusterName,
     /// An archive is to be restored into a cluster with another name.
     #[error("{0}; to restore it into this cluster anyway, give that name with --cluster-name")]
-    OtherCluster(archive::Error),
+    OtherCluster(wallaby_archive::Error),
     /// `members remove` or `members promote` has no node ID.
     #[error("missing node ID after the action; `wallaby members` lists the IDs")]
     MissingNode,

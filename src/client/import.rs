@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use archive::SourceFile;
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
-use wal::{ClusterId, Settings};
+use wallaby_archive::SourceFile;
+use wallaby_wal::{ClusterId, Settings};
 
 use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;

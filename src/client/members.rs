@@ -116,7 +116,7 @@ fn finalize(cluster: &Cluster, flags: &MembersFlags) -> Result<(), ClientError> 
 /// Whether the node was reaped or has left, and still counts for the intended size.
 fn has_departed(cluster: &Cluster, name: &str) -> Result<bool, ClientError> {
     let store = cluster.json("/status?key=store")?;
-    let label = json!(wal::Departures::label(name));
+    let label = json!(wallaby_wal::Departures::label(name));
     Ok(store["departed_voters"]
         .as_array()
         .is_some_and(|departed| departed.contains(&label)))

@@ -4,12 +4,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use archive::SourceFile;
 use indicatif::ProgressBar;
 use serde_json::Value;
 use ureq::http::header::{CONTENT_TYPE, EXPECT};
 use ureq::http::{self, Method, Response};
 use ureq::{Agent, Body};
+use wallaby_archive::SourceFile;
 
 use crate::error::ClientError;
 

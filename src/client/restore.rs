@@ -3,12 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
-use archive::{
+use serde_json::{Value, json};
+use wallaby_archive::{
     Catalog, ClusterName, Depth, Restored, Store, Target, TimelineId, Window, timestamp,
     windows_json,
 };
-use serde_json::{Value, json};
-use wal::Settings;
+use wallaby_wal::Settings;
 
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
 use crate::cluster::Cluster;
@@ -158,8 +158,9 @@ fn restore_to_file(
     target: Target,
     file: &Path,
 ) -> Result<Restored, ClientError> {
-    let restored =
-        with_spinner(|progress| archive::restore(catalog, timeline, target, file, progress))?;
+    let restored = with_spinner(|progress| {
+        wallaby_archive::restore(catalog, timeline, target, file, progress)
+    })?;
     print_line(format_args!(
         "{}: timeline {}, index {}, last commit {}, {} bytes, verified hash {}",
         file.display(),
@@ -231,7 +232,7 @@ impl Setting {
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
 fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, ClientError> {
     let conflict = match catalog.choose(timeline) {
-        Err(conflict @ archive::Error::Ambiguous(_)) => Some(conflict),
+        Err(conflict @ wallaby_archive::Error::Ambiguous(_)) => Some(conflict),
         chosen => chosen.map(|_| None)?,
     };
     let wanted = catalog

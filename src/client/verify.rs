@@ -4,8 +4,10 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use archive::{Catalog, Depth, Mark, Store, Target, Verified, Window, timestamp, windows_json};
 use serde_json::json;
+use wallaby_archive::{
+    Catalog, Depth, Mark, Store, Target, Verified, Window, timestamp, windows_json,
+};
 
 use crate::archive_databases::{CATALOG_ID, Outcomes, Output};
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json};
@@ -56,7 +58,7 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
         outcomes.cover_named(&store, flags.point.scratch.as_deref(), |outcomes, all| {
             outcomes.run(&all, |named, output| {
                 let result = match verifier.verify(&named.store, output, &mut |_| {}) {
-                    Err(ClientError::Archive(archive::Error::Empty)) => {
+                    Err(ClientError::Archive(wallaby_archive::Error::Empty)) => {
                         // Only the cluster knows now which other databases are missing.
                         if named.store.database_id() == CATALOG_ID {
                             verifier.write(|| Mark::Lost(0).create(&store));
@@ -90,7 +92,7 @@ struct Verifier<'a> {
     target: Target,
     has_new_times: AtomicBool,
     /// The first failure to record a result. A verification needs no permission to write.
-    write_error: OnceLock<archive::Error>,
+    write_error: OnceLock<wallaby_archive::Error>,
 }
 
 impl Verifier<'_> {
@@ -113,7 +115,7 @@ impl Verifier<'_> {
         let windows = Window::of_lineage(&catalog, catalog.choose(id)?, depth)?;
         let window_result = print_windows(&catalog, &windows, |line| output.lines.push(line));
         let file = directory.path().join("restored.db");
-        let trial = archive::verify(&catalog, id, self.target, &file, progress);
+        let trial = wallaby_archive::verify(&catalog, id, self.target, &file, progress);
         output.json = json!({
             "timelines": windows_json(&catalog, &windows),
             "trial_restore": trial.as_ref().ok().map(|trial| restored_json(&trial.restored)),
@@ -157,7 +159,7 @@ impl Verifier<'_> {
         result
     }
 
-    fn write(&self, write: impl FnOnce() -> Result<(), archive::Error>) {
+    fn write(&self, write: impl FnOnce() -> Result<(), wallaby_archive::Error>) {
         if let Err(error) = write() {
             self.write_error.get_or_init(|| error);
         }

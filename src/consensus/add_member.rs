@@ -17,12 +17,12 @@ use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::raft::{Raft, leader_addr, membership, renew_lease};
 use crate::rounds;
-use raft_log::{Member, Membership, Role};
-use runtime::call::call;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::tasks::Tasks;
-use store::members::{active_member, is_fully_joined};
-use transport::Endpoint;
+use wallaby_raft_log::{Member, Membership, Role};
+use wallaby_runtime::call::call;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::members::{active_member, is_fully_joined};
+use wallaby_transport::Endpoint;
 
 /// Handles join requests and serializes membership changes.
 pub struct MemberChanges {

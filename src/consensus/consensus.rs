@@ -19,23 +19,23 @@ use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, Round};
 use crate::raft::{Raft, known_membership, renew_lease};
 use crate::rounds::Confirmations;
-use mutants::Bug;
-use raft_log::{
+use wallaby_mutants::Bug;
+use wallaby_raft_log::{
     LeaderId, Member, Payload, ProposalResponder, Role, StoredMembership, TypeConfig, log_id_of,
 };
-use runtime::authorizer::Authorizer;
-use runtime::blocking::blocking;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::events::EventKind;
-use runtime::health::Health;
-use runtime::status::{MemberRole, MemberStatus};
-use store::applied_state::AppliedStateTracker;
-use store::members::MembershipView;
-use store::open::Store;
-use transport::{BoxFuture, Endpoint, Peer, ProtocolVersion};
-use wal::{ClusterId, ClusterVersion, Position};
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::events::EventKind;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::status::{MemberRole, MemberStatus};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::members::MembershipView;
+use wallaby_store::open::Store;
+use wallaby_transport::{BoxFuture, Endpoint, Peer, ProtocolVersion};
+use wallaby_wal::{ClusterId, ClusterVersion, Position};
 
 /// This node's current view of the leader.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -272,12 +272,12 @@ impl Consensus {
     fn has_lease(&self, leader: LeaderId, lease: Duration) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let lease = if mutants::is(Bug::LeaseNeverExpires) {
+        let lease = if wallaby_mutants::is(Bug::LeaseNeverExpires) {
             Duration::MAX
         } else {
             lease
         };
-        if mutants::is(Bug::AcknowledgedByIndex) {
+        if wallaby_mutants::is(Bug::AcknowledgedByIndex) {
             let acked = metrics.last_quorum_acked;
             return acked.is_some_and(|acked| acked.elapsed() < lease);
         }

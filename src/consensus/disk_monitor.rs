@@ -11,14 +11,14 @@ use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
-use raft_log::log::Log;
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::timers::Timer;
-use store::disk_space::{BlockedOperation, DiskSpace, reserve};
-use store::open::Store;
-use store::watches::Watches;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::disk_space::{BlockedOperation, DiskSpace, reserve};
+use wallaby_store::open::Store;
+use wallaby_store::watches::Watches;
 
 /// Keeps leadership away from a full disk.
 pub(crate) struct DiskMonitor {

@@ -25,13 +25,13 @@ use tokio::time::timeout;
 
 use crate::consensus::Consensus;
 use crate::rollback::RollbackGuard;
-use raft_log::log::Log;
-use raft_log::{TypeConfig, Vote};
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::tasks::Tasks;
-use store::identity::random_u64;
-use store::open::Store;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{TypeConfig, Vote};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::identity::random_u64;
+use wallaby_store::open::Store;
 
 /// The election in which this node has last voted.
 struct Election {

@@ -3,9 +3,9 @@
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 
 use crate::rounds::ConfirmError;
-use raft_log::TypeConfig;
-use runtime::requests::{LeaderError, RequestError};
-use runtime::tasks::TaskStopped;
+use wallaby_raft_log::TypeConfig;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::tasks::TaskStopped;
 
 /// Why openraft did not commit a membership entry.
 pub(crate) type ProposeError = Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;

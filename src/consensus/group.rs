@@ -38,18 +38,18 @@ use crate::rollback::RollbackGuard;
 use crate::slow_disk::SlowLeader;
 use crate::validation::MessageValidator;
 use crate::{handshakes, lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
-use raft_log::log::Log;
-use raft_log::{LeaderId, ProposalResponder, TypeConfig};
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::timers::Timer;
-use store::apply::StateMachine;
-use store::open::Store;
-use store::proposer::Leadership;
-use store::reservation::Reservation;
-use transport::{BoxFuture, GroupId};
-use wal::{ClusterVersion, Settings};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{LeaderId, ProposalResponder, TypeConfig};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::apply::StateMachine;
+use wallaby_store::open::Store;
+use wallaby_store::proposer::Leadership;
+use wallaby_store::reservation::Reservation;
+use wallaby_transport::{BoxFuture, GroupId};
+use wallaby_wal::{ClusterVersion, Settings};
 
 /// The handles to the parts of one replica's consensus, each of which uses only those before it.
 /// It has no state of its own, and other parts take it only when they start.
@@ -313,7 +313,11 @@ impl Leadership for GroupLeadership {
         self.space.is_ample(required)
     }
 
-    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError> {
+    fn reserve(
+        &self,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), wallaby_pages::SpaceError> {
         Ok(self.space.deduct(required, database_bytes)?)
     }
 }

@@ -22,21 +22,21 @@ use crate::peers::wire::{
 use crate::peers::{append_frame, wire};
 use crate::rollback::RollbackGuard;
 use crate::validation::MessageValidator;
-use mutants::Bug;
-use raft_log::log::Log;
-use raft_log::{Entry, LeaderId, TypeConfig, Vote, log_id_of};
-use runtime::call::Rejection;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use store::applied_state::AppliedStateTracker;
-use store::disk_space::DiskSpace;
-use store::hash_chain::{HashChain, HashConflict};
-use store::manifest::Manifest;
-use store::open::Store;
-use store::reply_cache::ReplyCache;
-use store::watches::Watches;
-use store::writer_thread::WriterHandle;
-use transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
+use wallaby_mutants::Bug;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{Entry, LeaderId, TypeConfig, Vote, log_id_of};
+use wallaby_runtime::call::Rejection;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::hash_chain::{HashChain, HashConflict};
+use wallaby_store::manifest::Manifest;
+use wallaby_store::open::Store;
+use wallaby_store::reply_cache::ReplyCache;
+use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::WriterHandle;
+use wallaby_transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
 
 /// Validates each message, and passes it to Raft.
 pub struct RaftHandler {
@@ -112,7 +112,7 @@ impl RaftHandler {
         };
         if request.leadership_transfer_from.is_none()
             && !is_free
-            && !mutants::is(Bug::QuietFollowerVotes)
+            && !wallaby_mutants::is(Bug::QuietFollowerVotes)
         {
             return Err(Rejection::declined("the node follows a leader"));
         }

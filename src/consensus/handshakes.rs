@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::consensus::Consensus;
-use runtime::checks::{Check, Problem};
-use runtime::health::Health;
-use runtime::status::MemberStatus;
-use runtime::timers::Timer;
-use transport::TransportError;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::status::MemberStatus;
+use wallaby_runtime::timers::Timer;
+use wallaby_transport::TransportError;
 
 /// Repeats the handshakes until the replica closes.
 pub(crate) async fn monitor(consensus: Arc<Consensus>, health: Arc<Health>) {

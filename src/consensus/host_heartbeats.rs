@@ -20,11 +20,11 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::liveness::{Claim, Liveness, Verdict};
 use crate::peers::quorum::Quorum;
-use runtime::call::Rejection;
-use runtime::message::{decode, encode};
-use runtime::tasks::Tasks;
-use runtime::timers::wait_for_multiple;
-use transport::{
+use wallaby_runtime::call::Rejection;
+use wallaby_runtime::message::{decode, encode};
+use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::timers::wait_for_multiple;
+use wallaby_transport::{
     BoxFuture, FrameReader, FrameWriter, GroupId, Handler, Peer, PeerReplica, Priority,
 };
 

@@ -6,9 +6,9 @@ use openraft::raft::{AppendEntriesRequest, AppendError};
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::wire::WireVote;
 use crate::raft::{Raft, agree};
-use raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
-use store::apply::SnapshotData;
-use store::received_snapshot::ReceivedSnapshot;
+use wallaby_raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
+use wallaby_store::apply::SnapshotData;
+use wallaby_store::received_snapshot::ReceivedSnapshot;
 
 /// Installs a verified snapshot that was sent under `vote`, and returns this node's vote.
 pub(crate) async fn install(

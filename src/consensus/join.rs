@@ -34,18 +34,18 @@ use crate::raft::membership;
 use crate::relocation::duplicate_message;
 use crate::search::ClusterSearch;
 use crate::{lost_quorum, split_brain};
-use raft_log::Role;
-use runtime::blocking::blocking;
-use runtime::bootstrap::DiscoveryResult;
-use runtime::call::{CallError, Rejection, call};
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::timers::Timer;
-use store::data_dir::REJOINED;
-use store::identity::write_durably;
-use store::members::is_fully_joined;
-use transport::{Endpoint, Peer};
+use wallaby_raft_log::Role;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::bootstrap::DiscoveryResult;
+use wallaby_runtime::call::{CallError, Rejection, call};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::data_dir::REJOINED;
+use wallaby_store::identity::write_durably;
+use wallaby_store::members::is_fully_joined;
+use wallaby_transport::{Endpoint, Peer};
 
 /// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

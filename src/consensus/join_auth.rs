@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use runtime::auth::{Credentials, Permission};
-use runtime::authorizer::Authorizer;
+use wallaby_runtime::auth::{Credentials, Permission};
+use wallaby_runtime::authorizer::Authorizer;
 
 /// Asks whether a node runs with `-auth`.
 #[derive(serde::Deserialize, serde::Serialize)]
 pub struct HasUsersRequest;
-runtime::request!(HasUsers, Control, HasUsersRequest => bool);
+wallaby_runtime::request!(HasUsers, Control, HasUsersRequest => bool);
 
 /// Why a node is not authorized to join. `required` names the permissions that would allow it.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use raft_log::LeaderId;
+use wallaby_raft_log::LeaderId;
 
 /// The arrival times of messages from the leader.
 #[derive(Debug, Default)]

@@ -19,13 +19,13 @@ use crate::error::StepDownError;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
 use crate::resignation::Resignation;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::tasks::Tasks;
-use store::applied_state::AppliedStateTracker;
-use store::in_flight::InFlight;
-use store::open::Store;
-use transport::BoxFuture;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::in_flight::InFlight;
+use wallaby_store::open::Store;
+use wallaby_transport::BoxFuture;
 
 /// What a leader's users must finish before another member takes over.
 pub trait TransferHooks: Send + Sync {

@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 use crate::Consensus;
 use crate::election::Elections;
 use crate::peers::quorum::Quorum;
-use raft_log::LeaderId;
-use raft_log::log::Log;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use store::applied_state::AppliedStateTracker;
-use store::open::Store;
+use wallaby_raft_log::LeaderId;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::open::Store;
 
 /// A leader's statement to one member that it still leads.
 #[derive(Clone, Copy, Deserialize, Eq, PartialEq, Serialize)]

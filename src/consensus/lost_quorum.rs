@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 use crate::consensus::Consensus;
 use crate::peers::wire::Greeting;
 use crate::progress::{MembersProgress, ProgressRequest};
-use runtime::call::call;
-use runtime::checks::{Check, Problem};
-use runtime::health::Health;
-use runtime::timers::Timer;
-use transport::{Endpoint, Peer, TransportError};
+use wallaby_runtime::call::call;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_transport::{Endpoint, Peer, TransportError};
 
 /// Records that a node runs under this name, and so that any other member of that name is wiped.
 pub fn note_node(consensus: &Consensus, progress: &MembersProgress, raft_id: u64, name: &str) {

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::raft::Raft;
-use runtime::call::call;
-use runtime::request;
+use wallaby_runtime::call::call;
+use wallaby_runtime::request;
 
 /// Requests the match index of the member with this Raft ID. Only a leader knows it.
 #[derive(Debug, Deserialize, Serialize)]

@@ -12,9 +12,9 @@ use crate::consensus::Consensus;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::peers::transfers::Transfers;
 use crate::progress::MembersProgress;
-use runtime::environment::Environment;
-use runtime::tasks::Tasks;
-use transport::Endpoint;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::Endpoint;
 
 /// Promotes, removes and replaces members while this node leads.
 pub struct MemberAdmin {

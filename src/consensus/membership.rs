@@ -20,15 +20,15 @@ use crate::raft::{Raft, membership};
 use crate::recover_cluster::recovered_from;
 use crate::search::ClusterSearch;
 use crate::split_brain::{listen_for_old_peers, replacement_message};
-use raft_log::{Member, Role};
-use runtime::blocking::blocking_in_place;
-use runtime::bootstrap::DiscoveryResult;
-use runtime::call::{CallError, call};
-use runtime::error::Error;
-use runtime::health::Health;
-use store::identity::{Identity, random_u64};
-use transport::{Endpoint, TransportError};
-use wal::{ClusterId, ClusterVersion};
+use wallaby_raft_log::{Member, Role};
+use wallaby_runtime::blocking::blocking_in_place;
+use wallaby_runtime::bootstrap::DiscoveryResult;
+use wallaby_runtime::call::{CallError, call};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_store::identity::{Identity, random_u64};
+use wallaby_transport::{Endpoint, TransportError};
+use wallaby_wal::{ClusterId, ClusterVersion};
 
 /// Why this node cannot adopt a cluster id.
 #[derive(Debug, thiserror::Error)]

@@ -16,22 +16,22 @@ use crate::consensus::Consensus;
 use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
 use crate::remains::Survey;
-use pages::SyncLatency;
-use raft_log::log::Log;
-use runtime::call::{CallError, Rejection, call};
-use runtime::checks::Check;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::health_report::HealthReport;
-use runtime::request;
-use runtime::status::{MemberStatus, Progress};
-use runtime::timers::{Polling, Timer};
-use store::applied_state::AppliedStateTracker;
-use store::disk_space::{DiskSpace, PURGE_TIMEOUT};
-use store::open::Store;
-use store::reservation::{Offer, Reservation};
-use store::watches::Watches;
-use transport::TransportError;
+use wallaby_pages::SyncLatency;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::call::{CallError, Rejection, call};
+use wallaby_runtime::checks::Check;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::health_report::HealthReport;
+use wallaby_runtime::request;
+use wallaby_runtime::status::{MemberStatus, Progress};
+use wallaby_runtime::timers::{Polling, Timer};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::disk_space::{DiskSpace, PURGE_TIMEOUT};
+use wallaby_store::open::Store;
+use wallaby_store::reservation::{Offer, Reservation};
+use wallaby_store::watches::Watches;
+use wallaby_transport::TransportError;
 
 /// A node's report of its own progress.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]

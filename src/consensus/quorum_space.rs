@@ -20,12 +20,12 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
-use runtime::environment::Environment;
-use runtime::tasks::Tasks;
-use store::disk_space::{DiskSpace, UNOFFERED_BYTES};
-use store::open::Store;
-use store::reservation::{Offer, Reservation};
-use store::watches::Watches;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::disk_space::{DiskSpace, UNOFFERED_BYTES};
+use wallaby_store::open::Store;
+use wallaby_store::reservation::{Offer, Reservation};
+use wallaby_store::watches::Watches;
 
 /// A transaction was rejected because too few voters have the disk space for it.
 #[derive(Debug, thiserror::Error)]
@@ -260,7 +260,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use store::reservation::FreeSpace;
+    use wallaby_store::reservation::FreeSpace;
 
     #[test]
     fn rejects_only_on_reported_low_space() {

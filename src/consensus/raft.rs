@@ -7,9 +7,9 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::{Instant as _, LinearizerOption};
 
-use raft_log::{LogId, Membership, TypeConfig};
-use store::apply::StateMachine;
-use store::members::KnownMembership;
+use wallaby_raft_log::{LogId, Membership, TypeConfig};
+use wallaby_store::apply::StateMachine;
+use wallaby_store::members::KnownMembership;
 
 /// The openraft handle, with Wallaby's type configuration and state machine.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-use runtime::config::DatabaseConfig;
-use runtime::error::Error;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::Error;
 
 /// Builds openraft's configuration from the node options.
 pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {

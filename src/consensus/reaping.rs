@@ -15,11 +15,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
 use crate::raft::Raft;
-use raft_log::Role;
-use runtime::checks::Check;
-use runtime::config::DatabaseConfig;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::requests::LeaderError;
+use wallaby_raft_log::Role;
+use wallaby_runtime::checks::Check;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::requests::LeaderError;
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled. `remove` gets a Raft ID, and returns whether it has removed that member.

@@ -7,16 +7,16 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::consensus::Consensus;
 use crate::join::Joiner;
 use crate::match_index;
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::config::DatabaseConfig;
-use runtime::health::Health;
-use runtime::timers::Timer;
-use store::hash_chain::RESTART_ADVICE;
-use store::member_list::MemberList;
-use store::members::is_fully_joined;
-use store::rebuild::{finish, schedule};
-use store::repair::Repairs;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::hash_chain::RESTART_ADVICE;
+use wallaby_store::member_list::MemberList;
+use wallaby_store::members::is_fully_joined;
+use wallaby_store::rebuild::{finish, schedule};
+use wallaby_store::repair::Repairs;
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still
 /// find its peers.

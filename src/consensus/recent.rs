@@ -8,11 +8,11 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
-use runtime::call::{Call, call};
-use runtime::events::{Event, Events};
-use runtime::request;
-use runtime::tasks::Tasks;
-use store::applied_state::AppliedStateTracker;
+use wallaby_runtime::call::{Call, call};
+use wallaby_runtime::events::{Event, Events};
+use wallaby_runtime::request;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::applied_state::AppliedStateTracker;
 
 request!(Events, Data, EventsRequest => Vec<Event>);
 request!(Samples, Data, SamplesRequest => Vec<String>);

@@ -49,17 +49,17 @@ use openraft::EntryPayload;
 use xxhash_rust::xxh3::xxh3_128;
 
 use error::RecoveryError;
-use raft_log::{Member, Membership, Role};
-use runtime::blocking::blocking;
-use runtime::bootstrap::Recovery;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::error::Error;
-use store::identity::Identity;
-use store::rebuild;
-use store::recovery::{Recovered, is_log_lost, reconcile, recover, recover_without_log};
-use store::replay::READ_BYTES;
 use switch::Switch;
-use wal::ClusterId;
+use wallaby_raft_log::{Member, Membership, Role};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::bootstrap::Recovery;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::error::Error;
+use wallaby_store::identity::Identity;
+use wallaby_store::rebuild;
+use wallaby_store::recovery::{Recovered, is_log_lost, reconcile, recover, recover_without_log};
+use wallaby_store::replay::READ_BYTES;
+use wallaby_wal::ClusterId;
 
 /// Completes any recovery that a crash interrupted, then performs the recovery requested in
 /// `options`, if any. An invalid peers file leaves the data directory unchanged.
@@ -358,7 +358,7 @@ fn derive_cluster_id(
 }
 
 /// Closes the log but keeps the directory lock, so that no other process can interfere.
-async fn close(recovered: Recovered) -> Result<pages::StartLock, Error> {
+async fn close(recovered: Recovered) -> Result<wallaby_pages::StartLock, Error> {
     blocking(move || {
         recovered.log.close();
         Ok(recovered.lock)

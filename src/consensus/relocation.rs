@@ -18,12 +18,12 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use crate::match_index::MatchIndexRequest;
-use pages::{CheckpointRecord, StartLock};
-use runtime::call::call;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::error::Error;
-use store::member_list::MemberList;
-use transport::Endpoint;
+use wallaby_pages::{CheckpointRecord, StartLock};
+use wallaby_runtime::call::call;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::error::Error;
+use wallaby_store::member_list::MemberList;
+use wallaby_transport::Endpoint;
 
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be
 /// called before `endpoint` serves, because the recorded address may be an alias of the new one.

@@ -15,21 +15,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
-use pages::Salvage;
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::call::call;
-use runtime::checks::Problem;
-use runtime::config::DatabaseConfig;
-use runtime::timers::Timer;
-use store::rebuild;
-use transport::Endpoint;
-use wal::DeltaHeader;
+use wallaby_pages::Salvage;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::call;
+use wallaby_runtime::checks::Problem;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::rebuild;
+use wallaby_transport::Endpoint;
+use wallaby_wal::DeltaHeader;
 
 /// Asks a node for its [`Remains`]. It has none while it knows a leader, or still reads its files.
 #[derive(Deserialize, Serialize)]
 pub struct RemainsRequest;
-runtime::request!(Remains, Data, RemainsRequest => Option<Remains>);
+wallaby_runtime::request!(Remains, Data, RemainsRequest => Option<Remains>);
 
 /// How far a log or a verified database file reaches.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]

@@ -21,11 +21,11 @@ use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
-use runtime::call::call;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::request;
-use store::members::is_quorum;
+use wallaby_runtime::call::call;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::request;
+use wallaby_store::members::is_quorum;
 
 /// Asks for a member's latest sync.
 #[derive(Debug, Deserialize, Serialize)]

@@ -8,9 +8,10 @@
 //! * Before a replica follows its first leader, or receives a snapshot, it asks whether the leader
 //!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
 //!
-//! The leader answers from its log, or else from its [`VersionVector`](wal::VersionVector). Release
-//! 0.4 keeps no vector. A leader that runs or has run 0.4 may not know, and is then followed.
-//! The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has the commit.
+//! The leader answers from its log, or else from its [`VersionVector`](wallaby_wal::VersionVector).
+//! Release 0.4 keeps no vector. A leader that runs or has run 0.4 may not know, and is then
+//! followed. The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has
+//! the commit.
 //!
 //! No rule can protect an entry that the replica does not know to be committed.
 
@@ -28,23 +29,23 @@ use crate::consensus::Consensus;
 use crate::peers::addresses::Addresses;
 use crate::peers::wire::{WireLogId, WireVote};
 use crate::raft::agree;
-use mutants::Bug;
-use pages::{DiskTarget, disk_call};
-use raft_log::log::Log;
-use raft_log::{Entry, LogId, Vote, log_id_of};
-use runtime::blocking::blocking;
-use runtime::call::{CallError, Rejection, call};
-use runtime::checks::{Check, Problem};
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::request;
-use store::applied_state::AppliedStateTracker;
-use store::hash_chain::HashChain;
-use store::identity::write_durably;
-use store::open::Store;
-use store::settings::SettingsStore;
-use transport::{Endpoint, Peer, PeerReplica, ProtocolVersion};
-use wal::{ClusterVersion, DeltaHeader};
+use wallaby_mutants::Bug;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{Entry, LogId, Vote, log_id_of};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::{CallError, Rejection, call};
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::request;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::hash_chain::HashChain;
+use wallaby_store::identity::write_durably;
+use wallaby_store::open::Store;
+use wallaby_store::settings::SettingsStore;
+use wallaby_transport::{Endpoint, Peer, PeerReplica, ProtocolVersion};
+use wallaby_wal::{ClusterVersion, DeltaHeader};
 
 /// Asks a voter for the last entry of its log. A voter that cannot stand for election has none.
 #[derive(Deserialize, Serialize)]
@@ -219,7 +220,7 @@ impl RollbackGuard {
         let timeout = self.consensus.election_timeout();
         let recorded = self.peer(leader.raft_id, &leader.host.addr.to_string());
         match call(&recorded, request, timeout).await {
-            Err(_) if mutants::is(Bug::SilentLeaderTrusted) => Ok(None),
+            Err(_) if wallaby_mutants::is(Bug::SilentLeaderTrusted) => Ok(None),
             // The leader may have joined or moved while this replica was away.
             Err(CallError::Transport(_)) if recorded.remote().is_none() => {
                 call(&self.endpoint.sender(leader), request, timeout).await
@@ -296,7 +297,7 @@ impl RollbackGuard {
         let Some(entry) = self.read(id.index).await else {
             let vector = self.settings.version_vector();
             let has_commit = vector.has_commit(sought.process?, id.index);
-            return has_commit.filter(|_| !mutants::is(Bug::PurgedHistoryTrusted));
+            return has_commit.filter(|_| !wallaby_mutants::is(Bug::PurgedHistoryTrusted));
         };
         let header = header_of(&entry);
         Some(

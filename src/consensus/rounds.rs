@@ -21,11 +21,11 @@ use tokio::time::sleep_until;
 use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, QuorumError, Round};
 use crate::raft::Raft;
-use mutants::{self, Bug};
-use raft_log::{TypeConfig, position_of};
-use runtime::counters::{Counters, NodeCounter};
-use runtime::tasks::Tasks;
-use wal::Position;
+use wallaby_mutants::Bug;
+use wallaby_raft_log::{TypeConfig, position_of};
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::tasks::Tasks;
+use wallaby_wal::Position;
 
 /// Why this node could not confirm that it is the leader.
 #[derive(Debug, thiserror::Error)]
@@ -263,7 +263,7 @@ pub(crate) async fn confirmed(
         let linearizer = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let index = linearizer.map_err(Box::new)?;
         let index = *index.read_log_id().log_id();
-        if !mutants::is(Bug::AcknowledgedByIndex) {
+        if !wallaby_mutants::is(Bug::AcknowledgedByIndex) {
             // openraft has sent heartbeats, but does not wait for their own replies.
             quorum
                 .wait_acknowledged(raft, index.leader_id, started)

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use runtime::auth::Credentials;
-use runtime::bootstrap::{Discovery, DiscoveryResult};
-use runtime::config::DatabaseConfig;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::bootstrap::{Discovery, DiscoveryResult};
+use wallaby_runtime::config::DatabaseConfig;
 
 /// The settings for finding and joining a cluster.
 pub struct ClusterSearch {

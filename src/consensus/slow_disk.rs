@@ -15,20 +15,20 @@ use crate::error::StepDownError;
 use crate::leadership_transfer::LeadershipTransfer;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
-use pages::SyncLatency;
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::checks::{Check, Problem};
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::timers::Timer;
-use store::applied_state::AppliedStateTracker;
-use store::directory_probe::DirectoryProbe;
-use store::disk_space::DiskSpace;
-use store::members::is_quorum;
-use store::open::Store;
-use store::watches::Watches;
+use wallaby_pages::SyncLatency;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::directory_probe::DirectoryProbe;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::members::is_quorum;
+use wallaby_store::open::Store;
+use wallaby_store::watches::Watches;
 
 /// Keeps the evidence about the host's disk recent, also without writes. Runs until the log closes
 /// or fails.

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use crate::consensus::Consensus;
 use crate::membership::Membership;
-use runtime::checks::{Check, Problem};
-use runtime::health::Health;
-use transport::{DialerRole, Endpoint, MisdirectedDial};
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::Health;
+use wallaby_transport::{DialerRole, Endpoint, MisdirectedDial};
 
 /// Listens for the voters of a cluster that has a member at this node's address.
 pub(crate) async fn listen_for_old_peers(

@@ -38,13 +38,15 @@ use crate::peers::append_frame;
 use crate::peers::invalid_message::{InvalidMessage, Violation};
 use crate::peers::network::ReplyValidator;
 use crate::raft::agree;
-use raft_log::{Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of};
-use store::identity::own_cluster;
-use store::manifest::Manifest;
-use store::members::MembershipView;
-use store::reply_cache::is_valid_metadata;
-use transport::PeerReplica;
-use wal::{ClusterId, Delta};
+use wallaby_raft_log::{
+    Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of,
+};
+use wallaby_store::identity::own_cluster;
+use wallaby_store::manifest::Manifest;
+use wallaby_store::members::MembershipView;
+use wallaby_store::reply_cache::is_valid_metadata;
+use wallaby_transport::PeerReplica;
+use wallaby_wal::{ClusterId, Delta};
 
 /// Validates incoming Raft requests and replies.
 pub(crate) struct MessageValidator {

@@ -17,13 +17,13 @@ use crate::databases::Databases;
 use crate::error::DatabaseError;
 use crate::host::Host;
 use crate::record::DatabaseRecord;
-use runtime::auth::{Credentials, SessionOptions, UserDatabases};
-use runtime::authorizer::Authorizer;
-use runtime::client::Client;
-use runtime::logins::LoginError;
 use scope::{Rejection, authorizer, check, now};
 use token::Token;
 pub use token::{TokenAccess, is_token};
+use wallaby_runtime::auth::{Credentials, SessionOptions, UserDatabases};
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::logins::LoginError;
 
 /// Logs clients in, and issues tokens.
 #[derive(Clone, Copy)]

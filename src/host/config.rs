@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::operations::Operations;
-use runtime::auth::CredentialStore;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::memory::MemoryLimit;
-use transport::{CertificateOptions, Sockets, SystemSockets};
+use wallaby_runtime::auth::CredentialStore;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::memory::MemoryLimit;
+use wallaby_transport::{CertificateOptions, Sockets, SystemSockets};
 
 /// The configuration of a process; `wallaby serve` fills it from its flags.
 #[derive(Clone, Debug)]

@@ -30,13 +30,13 @@ use crate::record::{DatabaseId, DatabaseRecord};
 use crate::recovery::restorer::Restorer;
 use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
-use replica::Database;
-use runtime::blocking::blocking;
-use runtime::health_report::ClusterHealth;
-use runtime::tasks::Tasks;
 use top::{ClusterStatistics, Gatherer};
-use transport::GroupId;
-use transport::{BoxFuture, Endpoint, Peer};
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::GroupId;
+use wallaby_transport::{BoxFuture, Endpoint, Peer};
 
 /// The named databases, through any node. No method checks a permission, and each fails with a
 /// [`DatabaseError`].

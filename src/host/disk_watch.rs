@@ -10,8 +10,8 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 
 use crate::registry::Registry;
-use replica::DISK_WATCH_INTERVAL;
-use runtime::host_health::HostHealth;
+use wallaby_replica::DISK_WATCH_INTERVAL;
+use wallaby_runtime::host_health::HostHealth;
 
 /// Owns the thread, and stops it when dropped.
 pub(crate) struct DiskWatch {
@@ -30,7 +30,7 @@ impl DiskWatch {
         let watch = move || {
             while stopped.recv_timeout(DISK_WATCH_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout)
             {
-                sql::watchdog::inspect();
+                wallaby_sql::watchdog::inspect();
                 let pending = health.pending_calls();
                 for slot in registry.slots() {
                     slot.observe_disk(&pending);

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use runtime::requests::RequestError;
-use runtime::tasks::TaskStopped;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::TaskStopped;
 
 /// Why an operation on a named database failed. Nothing was changed, except after `Pending`.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]

@@ -14,18 +14,18 @@ use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
 use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
-use pages::{SpillOptions, Tenant};
-use replica::host_heartbeats::HostHeartbeats;
-use replica::{ClaimedDirectory, Database, Resources};
-use runtime::authorizer::Authorizer;
-use runtime::blocking::blocking;
-use runtime::config::DatabaseConfig;
-use runtime::error::Error;
-use runtime::health_report::ClusterHealth;
-use runtime::host_health::HostHealth;
-use sql::{ReaderThreads, STACK_BYTES};
-use transport::BoxFuture;
-use transport::GroupId;
+use wallaby_pages::{SpillOptions, Tenant};
+use wallaby_replica::host_heartbeats::HostHeartbeats;
+use wallaby_replica::{ClaimedDirectory, Database, Resources};
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::host_health::HostHealth;
+use wallaby_sql::{ReaderThreads, STACK_BYTES};
+use wallaby_transport::BoxFuture;
+use wallaby_transport::GroupId;
 
 /// A running node. Clones refer to the same node.
 ///
@@ -60,8 +60,8 @@ impl Host {
     /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
     pub fn open(config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(async move {
-            replica::take_data_dir(&config.node, &config.database)?;
-            replica::record_auth(&config.database, config.credential_store.is_some())?;
+            wallaby_replica::take_data_dir(&config.node, &config.database)?;
+            wallaby_replica::record_auth(&config.database, config.credential_store.is_some())?;
             configure_sqlite(&config)?;
             let config = Arc::new(config);
             // A rebuilt node has a new id, so it needs a new endpoint too.
@@ -112,7 +112,7 @@ impl Host {
 
     /// When the certificates for connections between nodes are valid.
     #[must_use]
-    pub fn certificates(&self) -> Vec<transport::pem::Validity> {
+    pub fn certificates(&self) -> Vec<wallaby_transport::pem::Validity> {
         self.resources.endpoint.certificates()
     }
 
@@ -311,14 +311,14 @@ impl Threads {
 
 /// Applies the settings that SQLite has once per process. The data directory must exist.
 fn configure_sqlite(config: &HostConfig) -> Result<(), Error> {
-    pages::assert_version()?;
-    pages::limit_heap(config.heap_bytes_max);
-    sql::set_temp_directory(&config.database.data_dir);
+    wallaby_pages::assert_version()?;
+    wallaby_pages::limit_heap(config.heap_bytes_max);
+    wallaby_sql::set_temp_directory(&config.database.data_dir);
     let spill = SpillOptions {
         dir: config.database.data_dir.clone(),
         memory_bytes_max: config.memory.spill_bytes(),
         disk_bytes_max: config.spill_bytes_max,
-        disk_reserve_bytes: replica::disk_reserve_bytes(&config.database),
+        disk_reserve_bytes: wallaby_replica::disk_reserve_bytes(&config.database),
     };
     spill.install();
     Ok(())
@@ -351,7 +351,7 @@ async fn open_default(
     let process = getrandom::u32().map_err(std::io::Error::other);
     let process = process.map_err(Error::io("generate a random number"))?;
     let mut resources = Resources {
-        on_open: replica::Slot::start_cluster_tasks,
+        on_open: wallaby_replica::Slot::start_cluster_tasks,
         endpoint: listen(&config, &claimed)?,
         heartbeats: HostHeartbeats::default(),
         authorizer: Arc::new(users),

@@ -2,8 +2,9 @@
 //!
 //! Only the host touches the state of the process: the runtime for Raft, the endpoint, the users,
 //! the reader threads, SQLite's heap limit and temporary files, and the panic hook. Everything that
-//! concerns one database is in the crate [`replica`], whose [`Database`](replica::Database) is the
-//! handle for requests. [`Databases`] manages the named ones.
+//! concerns one database is in the crate [`wallaby_replica`], whose
+//! [`Database`](wallaby_replica::Database) is the handle for requests. [`Databases`] manages the
+//! named ones.
 //!
 //! # Example
 //!
@@ -12,8 +13,8 @@
 //! ```
 //! use std::time::Duration;
 //!
-//! use sql::{Program, RequestKind, StatementResult, Value};
-//! use runtime::requests::SqlRequest;
+//! use wallaby_sql::{Program, RequestKind, StatementResult, Value};
+//! use wallaby_runtime::requests::SqlRequest;
 //! use wallaby_host::{Host, HostConfig};
 //!
 //! # #[tokio::main]

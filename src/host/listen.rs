@@ -4,9 +4,9 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use crate::config::HostConfig;
-use replica::ClaimedDirectory;
-use runtime::error::Error;
-use transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
+use wallaby_replica::ClaimedDirectory;
+use wallaby_runtime::error::Error;
+use wallaby_transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
 
 /// Binds the node's Raft address. The node has the identity of its `default` database.
 pub(crate) fn listen(config: &HostConfig, default: &ClaimedDirectory) -> Result<Endpoint, Error> {

@@ -11,10 +11,10 @@ use tokio::sync::Semaphore;
 use crate::catalog::Catalog;
 use crate::error::DatabaseError;
 use crate::record::{DatabaseId, DatabaseName};
-use replica::Database;
-use transport::BoxFuture;
-use transport::GroupId;
-use wal::{ClusterId, CommitTime, DatabaseHash, Position};
+use wallaby_replica::Database;
+use wallaby_transport::BoxFuture;
+use wallaby_transport::GroupId;
+use wallaby_wal::{ClusterId, CommitTime, DatabaseHash, Position};
 
 /// The archive of the named databases and of their catalog. No method may block.
 pub trait Operations: Debug + Send + Sync {
@@ -155,8 +155,8 @@ impl Commit {
     }
 
     /// How far a log reaches that ends with this commit.
-    pub(crate) const fn reach(self) -> replica::Reach {
-        replica::Reach::of_log(self.index, Some(self.hash))
+    pub(crate) const fn reach(self) -> wallaby_replica::Reach {
+        wallaby_replica::Reach::of_log(self.index, Some(self.hash))
     }
 
     /// The index in that log.
@@ -215,7 +215,7 @@ pub struct Download {
 #[derive(Clone, Copy, Debug)]
 pub struct Downloaded {
     /// The settings of the restored state.
-    pub settings: Option<wal::Settings>,
+    pub settings: Option<wallaby_wal::Settings>,
 }
 
 /// The background jobs of one open replica.

@@ -20,8 +20,8 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use crate::error::DatabaseError;
-use mutants::Bug;
-use transport::GroupId;
+use wallaby_mutants::Bug;
+use wallaby_transport::GroupId;
 
 /// The name of a database other than the default one. It is safe in paths, URLs and host names.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
@@ -77,7 +77,7 @@ impl DatabaseId {
     pub const CATALOG: Self = Self(Uuid::nil());
 
     pub(crate) fn generate(name: &DatabaseName) -> Self {
-        if mutants::is(Bug::DatabaseUuidReused) {
+        if wallaby_mutants::is(Bug::DatabaseUuidReused) {
             return Self(Uuid::from_u128(xxh3_128(name.0.as_bytes())));
         }
         Self(Uuid::new_v4())

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use replica::{ClaimedDirectory, Database, Resources, Slot};
-use runtime::blocking::blocking;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::error::Error;
-use transport::GroupId;
+use wallaby_replica::{ClaimedDirectory, Database, Resources, Slot};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::error::Error;
+use wallaby_transport::GroupId;
 
 /// The slots of this host, by group. A group is listed from before its directory is claimed
 /// until that directory is unlocked again, so two replicas of one group never overlap.

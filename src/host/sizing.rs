@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::config::HostConfig;
-use runtime::budgets::{Budgets, DiskClaims};
-use runtime::config::{CloseMode, DatabaseConfig, HealthScope, MembershipPolicy};
-use runtime::memory;
-use runtime::pool::Pool;
+use wallaby_runtime::budgets::{Budgets, DiskClaims};
+use wallaby_runtime::config::{CloseMode, DatabaseConfig, HealthScope, MembershipPolicy};
+use wallaby_runtime::memory;
+use wallaby_runtime::pool::Pool;
 
 /// Adapts the configuration of the default database to a named one, of which a node has hundreds
 /// open and thousands asleep. Smaller values of flags remain.
@@ -39,7 +39,7 @@ pub fn size_for_named(config: &mut DatabaseConfig) {
     config.replication_window_bytes = 2 << 20;
     config.transactions.readers_max = config.transactions.readers_max.div_ceil(4);
     // The four caches of each open database take up to half of the heap.
-    let heap_bytes = pages::heap_bytes_max().unwrap_or(u64::MAX);
+    let heap_bytes = wallaby_pages::heap_bytes_max().unwrap_or(u64::MAX);
     let cache_bytes = heap_bytes / 8 / config.memory.open_databases() as u64;
     config.connection_cache_bytes = Some(cache_bytes.min(2 << 20));
 }

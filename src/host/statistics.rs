@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
 use crate::record::DatabaseId;
-use runtime::blocking::blocking;
-use runtime::memory::MemoryLimit;
-use sql::{StatementTotals, Statistics, StatisticsBudget};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::memory::MemoryLimit;
+use wallaby_sql::{StatementTotals, Statistics, StatisticsBudget};
 
 /// The databases whose statistics are wanted.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]

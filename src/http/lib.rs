@@ -1,4 +1,4 @@
-//! Wallaby's HTTP server: rqlite's and libSQL's APIs on top of a [`replica::Database`].
+//! Wallaby's HTTP server: rqlite's and libSQL's APIs on top of a [`wallaby_replica::Database`].
 //!
 //! A request passes through these modules:
 //!

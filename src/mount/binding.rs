@@ -15,7 +15,7 @@ use crate::mount_point::Layout;
 use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
 use crate::search::{Found, Nodes, clusters_of};
 use crate::sessions::spawn;
-use mount_protocol::{Description, HEARTBEAT_INTERVAL};
+use wallaby_mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
 /// What was known at the path of one database when the mount started.
 pub(crate) struct Binding {

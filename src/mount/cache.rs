@@ -11,8 +11,8 @@ use std::path::Path;
 
 use parking_lot::RwLock;
 
-use wal::format::{FRAME_HEADER_BYTES, frame_bytes, frame_offset};
-use wal::{ClusterId, DeltaError, FrameHeader, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_bytes, frame_offset};
+use wallaby_wal::{ClusterId, DeltaError, FrameHeader, PageCount, PageHash, PageNumber, PageSize};
 
 /// Why the copy could not be read or changed.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use crate::connection::Outbox;
-use mount_protocol::{LockEvent, MountMessage};
+use wallaby_mount_protocol::{LockEvent, MountMessage};
 
 #[derive(Default)]
 pub(crate) enum ClusterLock {

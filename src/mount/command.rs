@@ -13,8 +13,8 @@ use crate::health_url::{HealthUrl, UrlHealth};
 use crate::keeper::Keeper;
 use crate::lease::Lease;
 use crate::signals::KILL_ALL;
-use mount_protocol::HEARTBEAT_INTERVAL;
-use platform::Signal;
+use wallaby_mount_protocol::HEARTBEAT_INTERVAL;
+use wallaby_platform::Signal;
 
 /// The minimum time that a lease must have left for the mount to start the command.
 pub(crate) const START_MARGIN: Duration = Duration::from_millis(2500);

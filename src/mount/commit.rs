@@ -9,8 +9,8 @@ use crate::cache::{CacheError, Location};
 use crate::connection::Outbox;
 use crate::copy::{LocalCopy, Version};
 use crate::files::CommitRequest;
-use mount_protocol::{MountMessage, PAGES_BYTES_MAX, Page, Submission};
-use wal::DatabaseHash;
+use wallaby_mount_protocol::{MountMessage, PAGES_BYTES_MAX, Page, Submission};
+use wallaby_wal::DatabaseHash;
 
 /// An undecided transaction. The mount sends it again, with the same sequence number, each time
 /// that it regains the cluster's write lock.

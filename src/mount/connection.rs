@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use mount_protocol::{
+use wallaby_mount_protocol::{
     CLUSTER_HEADER, CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH,
     VERSION, frame,
 };
@@ -236,7 +236,7 @@ async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, Connecti
     let port = url.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
     let socket = TcpStream::connect((host, port)).await?;
     socket.set_nodelay(true)?;
-    platform::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX)?;
+    wallaby_platform::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX)?;
     if !uses_tls {
         return Ok(Box::new(socket));
     }

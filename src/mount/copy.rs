@@ -14,9 +14,9 @@ use crate::locks::{LockHolder, WAL_READERS};
 use crate::transaction::Transaction;
 use crate::vitals::WriteRight;
 use crate::wal_index::FRAMES_MAX;
-use wal::format::frame_offset;
-use wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
-use wal::{
+use wallaby_wal::format::frame_offset;
+use wallaby_wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
+use wallaby_wal::{
     ByteOrder, Checksum, DatabaseHash, FrameHeader, IndexHeader, PageCount, PageHash, PageNumber,
     Salts, WalHeader, has_empty_schema,
 };

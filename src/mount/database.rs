@@ -23,9 +23,9 @@ use crate::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRIT
 use crate::programs::{PENDING, Progress, SHARED};
 use crate::transaction::WriteError;
 use crate::wal_index::FILE_BYTES;
-use platform::processes::process_of;
-use platform::{UNLOCK, WRITE_LOCK};
-use wal::format::WAL_HEADER_BYTES;
+use wallaby_platform::processes::process_of;
+use wallaby_platform::{UNLOCK, WRITE_LOCK};
+use wallaby_wal::format::WAL_HEADER_BYTES;
 
 /// A database whose first copy is complete.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ impl MountedDatabase {
                     return self.files.open_pinned(handle, reply);
                 }
                 let mut deadline = Instant::now();
-                if !platform::are_sqlite_flags(mode.0) {
+                if !wallaby_platform::are_sqlite_flags(mode.0) {
                     deadline += READERS_TIMEOUT;
                 }
                 let request = CheckpointRequest::Open(handle, deadline, reply);
@@ -95,7 +95,7 @@ impl MountedDatabase {
     /// Pins a read-only handle, unless it is a further connection of a process that runs SQLite.
     fn pin(&self, request: &Request, mode: OpenFlags, handle: u64) -> bool {
         let process = process_of(request.pid());
-        let may_be_sqlite = platform::are_sqlite_flags(mode.0);
+        let may_be_sqlite = wallaby_platform::are_sqlite_flags(mode.0);
         let mut pins = self.files.pins.lock();
         let uses_sqlite = self.files.programs.lock().contains(process);
         let is_sqlite = may_be_sqlite && process != 0 && uses_sqlite;

@@ -19,7 +19,7 @@ use crate::programs::PRIVATE_WAL;
 use crate::vitals::WriteRight;
 use crate::warnings::CLOSE_TIME_MAX;
 use crate::writer::Writer;
-use mount_protocol::{HEARTBEAT_INTERVAL, LeaderMessage, MountMessage};
+use wallaby_mount_protocol::{HEARTBEAT_INTERVAL, LeaderMessage, MountMessage};
 
 pub(crate) struct Engine {
     link: Link,

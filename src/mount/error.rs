@@ -151,7 +151,7 @@ pub enum MountError {
     Copy(BoxError),
     /// The CA file is unusable.
     #[error(transparent)]
-    Tls(#[from] transport::ClientTlsError),
+    Tls(#[from] wallaby_transport::ClientTlsError),
     /// The node with this URL cannot be used with this configuration.
     #[error("cannot use {0}: {1}")]
     Node(String, BoxError),

@@ -22,8 +22,8 @@ use crate::pins::View;
 use crate::programs::{PENDING, Progress, SHARED};
 use crate::wal_index::FILE_BYTES;
 use crate::warnings::Warnings;
-use platform::processes::process_of;
-use platform::{READ_LOCK, UNLOCK, WRITE_LOCK};
+use wallaby_platform::processes::process_of;
+use wallaby_platform::{READ_LOCK, UNLOCK, WRITE_LOCK};
 
 /// One file of a session.
 #[derive(Clone)]

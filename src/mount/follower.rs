@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use crate::cache::{CacheError, Location};
 use crate::connection::Outbox;
 use crate::copy::{Injection, LocalCopy, Version};
-use mount_protocol::{MountMessage, Page, Update};
-use wal::{DatabaseHash, Delta, PageCount, PageHash, PageNumber};
+use wallaby_mount_protocol::{MountMessage, Page, Update};
+use wallaby_wal::{DatabaseHash, Delta, PageCount, PageHash, PageNumber};
 
 #[derive(Default)]
 enum Stream {

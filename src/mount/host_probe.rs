@@ -41,7 +41,8 @@ impl LocalDatabases {
             let main = path.to_str()?.strip_suffix("-shm")?;
             (!is_mounted(&path)).then(|| PathBuf::from(main))
         };
-        let paths = Vec::from_iter(platform::processes::files_of_descendants().filter_map(local));
+        let paths =
+            Vec::from_iter(wallaby_platform::processes::files_of_descendants().filter_map(local));
         let created = |path: &PathBuf| Some((path.metadata().ok()?.created().ok()?, path.clone()));
         Self {
             searched_at: Instant::now(),

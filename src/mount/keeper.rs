@@ -14,7 +14,7 @@ use crate::config::CommandConfig;
 use crate::error::MountError;
 use crate::mount::runtime;
 use crate::signals::{CONTROL_SIGNALS, KILL_ALL, STOP_SIGNALS, Signals};
-use platform::{ProcessGroup, Signal, processes};
+use wallaby_platform::{ProcessGroup, Signal, processes};
 
 /// The program must call [`run_keeper`] if it is started under this name.
 pub const KEEPER_NAME: &str = "mount-keeper";

@@ -21,7 +21,7 @@ use crate::link::{Identity, Link, LinkEvent};
 use crate::mount::runtime;
 use crate::search::Nodes;
 use crate::vitals::{Vitals, WriteRight};
-use mount_protocol::{
+use wallaby_mount_protocol::{
     Activity, CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Report,
 };
 

@@ -6,7 +6,7 @@ use futures_util::future::LocalBoxFuture;
 use crate::connection::{Connection, ConnectionError, Outbox, Purpose};
 use crate::error::MountError;
 use crate::search::{Found, Nodes};
-use mount_protocol::{LeaderMessage, MountId, MountMessage};
+use wallaby_mount_protocol::{LeaderMessage, MountId, MountMessage};
 
 /// How the leader knows a mount.
 #[derive(Clone)]

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use crate::config::{BoxError, Loader};
 use crate::error::MountError;
 use crate::files::FileKind;
-use wal::has_empty_schema;
+use wallaby_wal::has_empty_schema;
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Content {
@@ -63,10 +63,10 @@ impl LocalFile {
             _ => {}
         }
         let is_placeholder = start.starts_with(PLACEHOLDER.as_bytes());
-        if !is_placeholder && platform::is_open(&self.0) {
+        if !is_placeholder && wallaby_platform::is_open(&self.0) {
             return Err(MountError::InUse(self.0.clone()));
         }
-        if !is_placeholder && platform::mounted_type(&self.0).is_some() {
+        if !is_placeholder && wallaby_platform::mounted_type(&self.0).is_some() {
             return Err(MountError::BindMounted(self.0.clone()));
         }
         match (start.starts_with(MAGIC), self.log()) {
@@ -130,7 +130,7 @@ impl LocalFile {
         tracing::info!("adopting {}", self.0.display());
         let before = self.stamps();
         let loaded = load().and_then(|()| {
-            let is_untouched = !platform::is_open(&self.0) && self.stamps() == before;
+            let is_untouched = !wallaby_platform::is_open(&self.0) && self.stamps() == before;
             is_untouched.then_some(()).ok_or(USED_MEANWHILE.into())
         });
         loaded.map_err(|error| MountError::Adoption(self.0.clone(), error))

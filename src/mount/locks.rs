@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use wal::index::{LOCK_CHECKPOINT, LOCK_READ_0, LOCK_WRITE, LOCKS_OFFSET};
+use wallaby_wal::index::{LOCK_CHECKPOINT, LOCK_READ_0, LOCK_WRITE, LOCKS_OFFSET};
 
 /// The byte of SQLite's write lock. The engine grants that lock, so it is not in the [`LockTable`].
 pub(crate) const WRITE: u64 = byte(LOCK_WRITE);

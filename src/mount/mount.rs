@@ -27,7 +27,7 @@ use crate::record::Record;
 use crate::search::Nodes;
 use crate::sessions::{Sessions, spawn};
 use crate::vitals::{HUNG, WriteRight};
-use mount_protocol::{Description, HEARTBEAT_INTERVAL};
+use wallaby_mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
 /// The mounted databases.
 pub(crate) struct Mount {
@@ -165,7 +165,7 @@ impl MountSetup {
             }
             bytes += file.bytes();
             let cache = &self.point.cache;
-            platform::check_free_space(cache, bytes).map_err(|error| {
+            wallaby_platform::check_free_space(cache, bytes).map_err(|error| {
                 let reason = format!("in {}, {error}, or choose another -cache", cache.display());
                 MountError::Adoption(file.path().to_owned(), reason.into())
             })?;

@@ -162,7 +162,8 @@ fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    platform::mounted_type(path).is_some_and(|kind| kind.strip_prefix("fuse.") == Some(SUBTYPE))
+    wallaby_platform::mounted_type(path)
+        .is_some_and(|kind| kind.strip_prefix("fuse.") == Some(SUBTYPE))
 }
 
 /// Whether a Wallaby mount serves the file with this canonical path, in either layout.
@@ -181,7 +182,7 @@ pub(crate) fn clear(path: &Path) -> Result<(), MountError> {
         )
     });
     match (is_stale, is_mount_point(path)) {
-        (true, true) if platform::detach_mount(path).is_ok() => {
+        (true, true) if wallaby_platform::detach_mount(path).is_ok() => {
             tracing::warn!("detached a stale mount; restart the programs that had it open");
             Ok(())
         }

@@ -21,8 +21,8 @@ use crate::readiness;
 use crate::search::Nodes;
 use crate::signals::Signals;
 use crate::supervisor::Supervisor;
-use mount_protocol::{HEARTBEAT_INTERVAL, MountMessage, Report};
-use platform::ServiceState;
+use wallaby_mount_protocol::{HEARTBEAT_INTERVAL, MountMessage, Report};
+use wallaby_platform::ServiceState;
 
 /// Mounts the databases, and runs the command, if there is one, while the mount holds the lease.
 /// Returns the command's exit status, or success if a signal stops a mount that runs no command.
@@ -109,7 +109,7 @@ async fn report_failures((database, mut link): (MountedDatabase, Link)) -> Infal
 }
 
 fn notify_systemd(state: ServiceState) {
-    if let Err(error) = platform::notify_service_manager(state) {
+    if let Err(error) = wallaby_platform::notify_service_manager(state) {
         tracing::warn!(%error, "cannot notify systemd");
     }
 }

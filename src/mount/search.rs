@@ -17,9 +17,9 @@ use crate::connection::{
     Authentication, Connection, ConnectionError, Outbox, Purpose, cluster_of, get,
 };
 use crate::error::MountError;
-use mount_protocol::{Description, LeaderMessage, PATH, Welcome};
-use transport::ClientTls;
-use wal::{ClusterId, PageSize};
+use wallaby_mount_protocol::{Description, LeaderMessage, PATH, Welcome};
+use wallaby_transport::ClientTls;
+use wallaby_wal::{ClusterId, PageSize};
 
 /// The nodes that may be the leader, as base URLs.
 #[derive(Clone)]

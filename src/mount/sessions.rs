@@ -112,14 +112,15 @@ impl Sessions {
     /// `given`, because a program can replace a link in them.
     fn watch<'a>(&'a self, given: impl Iterator<Item = &'a PathBuf>) -> Result<(), MountError> {
         let paths = self.mounted.iter().map(|(path, _)| path).chain(given);
-        let paths = Vec::from_iter(paths.map(|path| (path.clone(), platform::device_of(path))));
+        let paths =
+            Vec::from_iter(paths.map(|path| (path.clone(), wallaby_platform::device_of(path))));
         let lost = self.lost.0.clone();
         spawn("mount-watch", move || {
             while !lost.is_closed() {
-                platform::wait_for_mount_change(WATCH_INTERVAL);
+                wallaby_platform::wait_for_mount_change(WATCH_INTERVAL);
                 let changed = paths
                     .iter()
-                    .find(|(path, device)| platform::device_of(path) != *device);
+                    .find(|(path, device)| wallaby_platform::device_of(path) != *device);
                 if let Some((path, _)) = changed {
                     return drop(lost.send(path.clone()));
                 }
@@ -140,9 +141,9 @@ impl Sessions {
 impl Drop for Sessions {
     fn drop(&mut self) {
         for (path, mut unmounter) in self.mounted.drain(..).rev() {
-            if platform::mounted_type(&path).is_some()
+            if wallaby_platform::mounted_type(&path).is_some()
                 && unmounter.unmount().is_err()
-                && let Err(error) = platform::detach_mount(&path)
+                && let Err(error) = wallaby_platform::detach_mount(&path)
             {
                 tracing::warn!(%error, "{}", MountError::Stale(path));
             }

@@ -4,8 +4,8 @@ use std::future::poll_fn;
 use std::io;
 use std::task::Poll;
 
-use platform::Signal;
 use tokio::signal::unix::{self, SignalKind};
+use wallaby_platform::Signal;
 
 /// The signals that the mount forwards to the command's whole process group. They stop a mount that
 /// runs no command.
@@ -25,7 +25,7 @@ impl Signals {
         // An ignored signal gets no handler, because the command would then no longer inherit the
         // effect of `nohup`.
         let control = CONTROL_SIGNALS.into_iter();
-        let control = control.filter(|signal| !platform::ignores_signal(*signal));
+        let control = control.filter(|signal| !wallaby_platform::ignores_signal(*signal));
         let mut streams = Vec::new();
         for signal in control.chain(STOP_SIGNALS).chain([KILL_ALL, Signal::CHILD]) {
             streams.push((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));

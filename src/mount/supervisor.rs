@@ -25,8 +25,8 @@ use crate::lease::Leases;
 use crate::readiness::Readiness;
 use crate::signals::{CONTROL_SIGNALS, STOP_SIGNALS, Signals};
 use crate::vitals::Vitals;
-use mount_protocol::{CommandState, MountMessage};
-use platform::Signal;
+use wallaby_mount_protocol::{CommandState, MountMessage};
+use wallaby_platform::Signal;
 
 pub(crate) struct Supervisor<'a> {
     config: &'a CommandConfig,

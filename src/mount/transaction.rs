@@ -14,8 +14,8 @@ use std::os::unix::fs::FileExt as _;
 use crate::cache::{Cache, CacheError, Location};
 use crate::locks::LockHolder;
 use crate::wal_index::FRAMES_MAX;
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
-use wal::{FrameHeader, PageCount, PageNumber, Salts, WalHeader};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
+use wallaby_wal::{FrameHeader, PageCount, PageNumber, Salts, WalHeader};
 
 /// Why a write to the WAL fails.
 #[derive(Debug, thiserror::Error)]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 
 use crate::warnings::EXCLUSIVE;
-use platform::processes;
+use wallaby_platform::processes;
 
 /// Whether a transaction that begins now may commit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use wal::PageNumber;
-use wal::index::{self, REGION_BYTES, Region, frames_before, region_of_frame};
+use wallaby_wal::PageNumber;
+use wallaby_wal::index::{self, REGION_BYTES, Region, frames_before, region_of_frame};
 
 /// The size of the `-shm` file. It is fixed, so that SQLite never extends the file, and the kernel
 /// never truncates its cache.

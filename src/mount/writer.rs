@@ -16,7 +16,7 @@ use crate::files::{BeginRequest, CommitRequest};
 use crate::follower::Follower;
 use crate::locks::LockHolder;
 use crate::vitals::WriteRight;
-use mount_protocol::{Activity, HEARTBEAT_INTERVAL, LockEvent};
+use wallaby_mount_protocol::{Activity, HEARTBEAT_INTERVAL, LockEvent};
 
 #[derive(Default)]
 pub(crate) struct Writer {
@@ -179,7 +179,7 @@ impl Writer {
         let Some(program) = &mut self.program else {
             return Activity::Idle;
         };
-        let now = platform::process_cpu_time(program.pid);
+        let now = wallaby_platform::process_cpu_time(program.pid);
         let times = std::mem::replace(&mut program.cpu_time, now).zip(now);
         let mut transaction = copy.files.transaction.lock();
         let is_busy = transaction

@@ -28,14 +28,14 @@ mod writer;
 
 use std::sync::Arc;
 
-use archive::Store;
+use wallaby_archive::Store;
 
 pub use context::ArchiveOptions;
 pub use driver::Archiver;
 pub(crate) use driver::ArchiverHandle;
 use limits::Limits;
 use policy::{Policy, Schedule};
-use replica::Database;
+use wallaby_replica::Database;
 
 /// Starts the archiver of the default database. Requires a Tokio runtime.
 #[must_use]

@@ -9,18 +9,18 @@ pub(crate) mod ownership;
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
-use archive::{BackupAddress, BackupStore, ClusterName, StoredBackup};
 use tokio::runtime::Handle;
+use wallaby_archive::{BackupAddress, BackupStore, ClusterName, StoredBackup};
 
 use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
 use ownership::{Decision, Label};
-use replica::{BackupFormat, BackupRequest, Database};
-use runtime::checks::{Check, Problem};
-use runtime::counters::NodeCounter;
-use runtime::health_report::BackupSetting;
-use runtime::reported::Watchdog;
-use runtime::requests::RequestError;
+use wallaby_replica::{BackupFormat, BackupRequest, Database};
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::health_report::BackupSetting;
+use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::requests::RequestError;
 
 /// The settings of the `-auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -44,7 +44,7 @@ enum AutoBackupError {
     #[error(transparent)]
     Node(#[from] RequestError),
     #[error(transparent)]
-    BackupStore(#[from] archive::Error),
+    BackupStore(#[from] wallaby_archive::Error),
 }
 
 /// Runs automatic backups until the result is dropped. Requires a Tokio runtime.
@@ -203,7 +203,7 @@ impl Task {
         confirmed.is_ok() && self.database.is_leader()
     }
 
-    fn probe(&mut self) -> Result<Option<StoredBackup>, archive::Error> {
+    fn probe(&mut self) -> Result<Option<StoredBackup>, wallaby_archive::Error> {
         let _watchdog = self.watchdog();
         if !self.is_writable {
             self.backup_store.check_writable()?;
@@ -277,7 +277,7 @@ impl Task {
         stored: &StoredBackup,
         cluster: &str,
         watchdog: &Watchdog,
-    ) -> Result<(), archive::Error> {
+    ) -> Result<(), wallaby_archive::Error> {
         let prefix = format!(
             "before-{cluster}-{}",
             BackupStore::timestamp_prefix(stored.modified)

@@ -5,19 +5,19 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{
+use tokio::runtime::Handle;
+use wallaby_archive::{
     BackupStore, Catalog, ClusterName, Mark, Origin, SourceFile, Store, Tag, TagKind, Target,
 };
-use host::DatabaseId;
-use tokio::runtime::Handle;
-use wal::{CatalogLocation, ClusterId, Settings};
+use wallaby_host::DatabaseId;
+use wallaby_wal::{CatalogLocation, ClusterId, Settings};
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
-use replica::{Content, Database, Upload};
-use runtime::checks::{Check, Problem};
-use runtime::reported::Watchdog;
-use runtime::requests::RequestError;
+use wallaby_replica::{Content, Database, Upload};
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::requests::RequestError;
 
 /// Where the database comes from.
 pub enum RestoreSource {
@@ -34,7 +34,7 @@ pub enum RestoreSource {
 #[derive(Debug, thiserror::Error)]
 enum AutoRestoreError {
     #[error(transparent)]
-    Archive(#[from] archive::Error),
+    Archive(#[from] wallaby_archive::Error),
     #[error(transparent)]
     Node(#[from] RequestError),
     #[error("cannot read the backup: {0}")]
@@ -119,7 +119,9 @@ impl Task {
                 return;
             };
             let remedy = match error {
-                AutoRestoreError::Archive(archive::Error::OtherCluster { .. }) => NAME_REMEDY,
+                AutoRestoreError::Archive(wallaby_archive::Error::OtherCluster { .. }) => {
+                    NAME_REMEDY
+                }
                 AutoRestoreError::MissingAuth => AUTH_REMEDY,
                 AutoRestoreError::UsedArchive(_) => ARCHIVE_REMEDY,
                 _ => REMEDY,
@@ -165,7 +167,8 @@ impl Task {
                 } else if catalog.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
-                    let empty = self.copy(&*replica::Archiving::empty_database(), &watchdog)?;
+                    let empty =
+                        self.copy(&*wallaby_replica::Archiving::empty_database(), &watchdog)?;
                     drop(watchdog);
                     return self.load(empty, None);
                 }
@@ -227,7 +230,7 @@ impl Task {
     }
 
     /// The cluster name that the source records.
-    fn recorded_name(&self) -> Result<Option<ClusterName>, archive::Error> {
+    fn recorded_name(&self) -> Result<Option<ClusterName>, wallaby_archive::Error> {
         match &self.source {
             RestoreSource::File(_) => Ok(None),
             RestoreSource::BackupStore(store) => {
@@ -249,10 +252,11 @@ impl Task {
         // A failed attempt may have left the file.
         drop(std::fs::remove_file(&path));
         let mut progress = self.database.restoring().track_download();
-        let restored = archive::restore(catalog, None, Target::Newest, &path, &mut |step| {
-            progress(step);
-            watchdog.reset();
-        })?;
+        let restored =
+            wallaby_archive::restore(catalog, None, Target::Newest, &path, &mut |step| {
+                progress(step);
+                watchdog.reset();
+            })?;
         let upload = self
             .runtime
             .block_on(self.database.restoring().adopt(path))?;
@@ -260,7 +264,7 @@ impl Task {
             tracing::warn!("-auto-restore: {warning}");
         }
         let timeline = restored.timeline;
-        let last_commit = archive::timestamp::text(restored.time);
+        let last_commit = wallaby_archive::timestamp::text(restored.time);
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
         Ok((
             upload.verified(),
@@ -282,7 +286,10 @@ impl Task {
 
     /// The first named databases can reach the archive before the setting that locates their
     /// catalog. Any location in another cluster makes the host restore them.
-    fn with_catalog(&self, settings: Option<Settings>) -> Result<Option<Settings>, archive::Error> {
+    fn with_catalog(
+        &self,
+        settings: Option<Settings>,
+    ) -> Result<Option<Settings>, wallaby_archive::Error> {
         let mut known = settings.unwrap_or_default();
         let is_database = |id: &String| id.parse::<DatabaseId>().is_ok();
         if let RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) = &self.source

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 
-use replica::Database;
+use wallaby_replica::Database;
 
 /// A handle that signals its thread to stop when dropped. It does not wait for the thread, so that
 /// an unresponsive object store cannot block process exit.

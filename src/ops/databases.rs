@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use archive::{Mark, Store, timestamp};
 use futures_util::future::BoxFuture;
-use host::{
+use tokio::time::{Instant, sleep};
+use wallaby_archive::{Mark, Store, timestamp};
+use wallaby_host::{
     ArchivedCopy, Catalog, Commit, DatabaseError, DatabaseId, DatabaseName, Download, Downloaded,
     Jobs, Operations, ReviewRequest,
 };
-use tokio::time::{Instant, sleep};
 
 use crate::archiver::limits::{Limit, Limits, SMALL_BYTES};
 use crate::archiver::policy::{Policy, Root, Schedule};
@@ -23,10 +23,10 @@ use crate::maintenance::MaintenanceOptions;
 use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;
-use replica::Database;
-use runtime::memory::MemoryLimit;
-use runtime::requests::RequestError;
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::memory::MemoryLimit;
+use wallaby_runtime::requests::RequestError;
+use wallaby_transport::GroupId;
 
 /// The [`Operations`] of `wallaby serve`.
 pub struct DatabaseOperations {
@@ -71,7 +71,7 @@ impl DatabaseOperations {
 
     /// Waits until the default database's commits up to `time` are archived. The host cannot drain
     /// that database as it drains the others.
-    async fn await_default(&self, time: wal::CommitTime) -> Result<(), DatabaseError> {
+    async fn await_default(&self, time: wallaby_wal::CommitTime) -> Result<(), DatabaseError> {
         let late = || unavailable("the archive of the default database is behind; try again");
         let database = self.default.get().ok_or_else(late)?;
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
@@ -98,7 +98,7 @@ impl DatabaseOperations {
     async fn run<T: Send + 'static>(
         &self,
         limit: &Limit,
-        work: impl FnOnce(&Archives) -> Result<T, archive::Error> + Send + 'static,
+        work: impl FnOnce(&Archives) -> Result<T, wallaby_archive::Error> + Send + 'static,
     ) -> Result<T, DatabaseError> {
         let archives = Arc::clone(&self.archives);
         let result = limit.run(move || work(&archives)).await;
@@ -156,7 +156,9 @@ impl Operations for DatabaseOperations {
             };
             let result = self.limits.downloads.run(download).await;
             result.map_err(|error| match error {
-                archive::Error::OutOfReach(reason) if is_fork => DatabaseError::Invalid(reason),
+                wallaby_archive::Error::OutOfReach(reason) if is_fork => {
+                    DatabaseError::Invalid(reason)
+                }
                 // An operator can repair the archive, or select a timeline.
                 error => unavailable(error),
             })
@@ -236,7 +238,7 @@ impl Operations for DatabaseOperations {
         marks.iter().flatten().filter_map(request).collect()
     }
 
-    fn view(&self) -> Option<host::ArchiveView> {
+    fn view(&self) -> Option<wallaby_host::ArchiveView> {
         self.archiver.get()?.view()
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use replica::Database;
+use wallaby_replica::Database;
 
 /// Runs a check at a short interval while the database changes. Otherwise the interval doubles with
 /// each check, up to a limit. The next commit restores the short interval at once.

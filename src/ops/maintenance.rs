@@ -11,11 +11,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use replica::Database;
-use runtime::blocking::blocking;
-use runtime::counters::NodeCounter;
-use runtime::requests::SqlRequest;
-use sql::{Program, RequestKind};
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_sql::{Program, RequestKind};
 
 /// The interval of each maintenance task; `None` disables the task.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -33,7 +33,7 @@ pub struct Maintenance(#[expect(dead_code, reason = "held for its drop")] JoinSe
 #[derive(Debug, thiserror::Error)]
 enum MaintenanceError {
     #[error(transparent)]
-    Request(#[from] runtime::requests::RequestError),
+    Request(#[from] wallaby_runtime::requests::RequestError),
     /// The statement failed. Carries the error message from its result.
     #[error("{0}")]
     Sql(String),

@@ -29,8 +29,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use replica::Database;
-use runtime::counters::{Count, Counters};
+use wallaby_replica::Database;
+use wallaby_runtime::counters::{Count, Counters};
 
 pub use config::{WebhookConfigError, WebhookOptions};
 pub use endpoint::EndpointError;

@@ -18,9 +18,9 @@
 //!   copied again. A step therefore copies only frames in the overlay, and needs no sync.
 
 use super::wal_index::{index_corrupt, last_frame_of};
-use wal::format::{FRAME_HEADER_BYTES, frame_offset};
-use wal::index::{self, IndexHeader, region_of_frame};
-use wal::{PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
+use wallaby_wal::index::{self, IndexHeader, region_of_frame};
+use wallaby_wal::{PageNumber, PageSize};
 
 use super::checkpoint::Backfill;
 use super::error::Error;

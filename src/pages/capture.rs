@@ -11,9 +11,9 @@ use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use mutants::Bug;
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
-use wal::{DatabaseHash, PageCount, PageNumber, PageSize};
+use wallaby_mutants::Bug;
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
+use wallaby_wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
 use super::error::Error;
 use super::ffi::ResultCode;
@@ -447,7 +447,7 @@ impl Frames {
     /// Earlier frames of a page were superseded within the transaction. Pages beyond the page count
     /// were added, spilled and then truncated away.
     pub(super) fn last_images(&self, commit: CommitFrame) -> LastImages {
-        let count = if mutants::is(Bug::RolledBackCaptured) {
+        let count = if wallaby_mutants::is(Bug::RolledBackCaptured) {
             self.headers.len()
         } else {
             (commit.frame - self.frame_first + 1) as usize

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
-use wal::index::BACKFILL_OFFSET;
+use wallaby_wal::index::BACKFILL_OFFSET;
 
 use super::error::Error;
 use super::ffi::{self, ResultCode};

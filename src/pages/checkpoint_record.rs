@@ -38,8 +38,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Buf as _;
-use mutants::Bug;
-use wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
+use wallaby_mutants::Bug;
+use wallaby_wal::{Checksum, DatabaseHash, PageCount, PageSize, Position, Salts};
 
 use super::directory::Directory;
 use super::disk_calls::{DiskTarget, disk_sync};
@@ -252,7 +252,7 @@ impl CheckpointRecord {
         lock.sync_for_checkpoint(|| wal.sync_all())
             .map_err(|e| Error::io("sync", &lock.wal_path(), e))?;
         let record = Self {
-            overlay: (!mutants::is(Bug::RecordBeforePages)).then_some(overlay),
+            overlay: (!wallaby_mutants::is(Bug::RecordBeforePages)).then_some(overlay),
             ..Self::describe(lock, hashes, applied, data, membership)?
         };
         record.write(lock.dir())?;

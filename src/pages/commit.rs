@@ -10,8 +10,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use mutants::Bug;
-use wal::{DatabaseHash, PageCount, PageHash};
+use wallaby_mutants::Bug;
+use wallaby_wal::{DatabaseHash, PageCount, PageHash};
 
 use super::capture::{Captured, Frames, FullReason, LastImages};
 use super::error::Error;
@@ -80,7 +80,7 @@ impl Commit<'_> {
             let before = self.pending.newest().map(|newest| newest.page_count);
             shim.check_size(before, self.page_count)?;
             shim.reserve_space(frame, self.last.pages.len(), self.page_count)?;
-            if mutants::is(Bug::PublishedUndecided) {
+            if wallaby_mutants::is(Bug::PublishedUndecided) {
                 self.publish(shim, hash_after);
             }
             decision = self.ask_gate(shim, hash_after);
@@ -110,7 +110,8 @@ impl Commit<'_> {
                 shim,
                 source: writer.source.as_ref().expect("the database is open"),
             });
-            if decision == CommitDecision::Discard && mutants::is(Bug::DiscardedHashesLeft) {
+            if decision == CommitDecision::Discard && wallaby_mutants::is(Bug::DiscardedHashesLeft)
+            {
                 writer.hashes.replace(self.last.pages[0], self.hashes[0]);
             }
             decision

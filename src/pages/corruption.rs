@@ -1,6 +1,6 @@
 //! Types that describe corrupt pages, as detected by [`PageCheck`](super::PageCheck).
 
-use wal::{PageHash, PageNumber};
+use wallaby_wal::{PageHash, PageNumber};
 
 /// The location of a page image on disk.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]

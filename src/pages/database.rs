@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags, TransactionState};
-use wal::format::frame_offset;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
+use wallaby_wal::format::frame_offset;
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 
 use super::backfill;
 use super::callback_panic::resume_callback_panic;

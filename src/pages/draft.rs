@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use wal::Position;
+use wallaby_wal::Position;
 
 use super::checkpoint_record::CheckpointRecord;
 use super::disk_calls::{DiskTarget, disk_call};

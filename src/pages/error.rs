@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use wal::{DatabaseHash, DeltaError, PageNumber};
+use wallaby_wal::{DatabaseHash, DeltaError, PageNumber};
 
 use super::corruption::CorruptPage;
 
@@ -173,7 +173,7 @@ pub enum OverlayError {
     NoHeader,
     /// The WAL header is invalid.
     #[error(transparent)]
-    InvalidHeader(wal::WalError),
+    InvalidHeader(wallaby_wal::WalError),
     /// The salts or the page size differ from those in the checkpoint record.
     #[error("the WAL was restarted")]
     Restarted,
@@ -182,7 +182,7 @@ pub enum OverlayError {
     Truncated(u32),
     /// This frame is invalid, for this reason.
     #[error("frame {0} is invalid: {1:?}")]
-    InvalidFrame(u32, wal::Stop),
+    InvalidFrame(u32, wallaby_wal::Stop),
     /// This frame, the last of the overlay, is not a commit frame with the recorded checksum.
     #[error("frame {0} is not the recorded commit frame")]
     WrongCommit(u32),

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
-use wal::index;
+use wallaby_wal::index;
 
 use super::disk_calls::{DiskTarget, disk_call};
 use super::heap::AccountId;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use wal::{PageCount, PageSize};
+use wallaby_wal::{PageCount, PageSize};
 
 use super::capture::Captured;
 use super::error::Error;

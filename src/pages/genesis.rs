@@ -25,7 +25,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use wal::{PageCount, PageHash, PageNumber, PageSize, Position};
+use wallaby_wal::{PageCount, PageHash, PageNumber, PageSize, Position};
 
 use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use wal::PageHash;
+use wallaby_wal::PageHash;
 
 use super::heap::PageHashCharge;
 

@@ -19,9 +19,9 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use platform::{RangeLock, lock_range};
-use wal::index::{self, IndexHeader};
-use wal::{ByteOrder, Checksum, PageCount, Salts};
+use wallaby_platform::{RangeLock, lock_range};
+use wallaby_wal::index::{self, IndexHeader};
+use wallaby_wal::{ByteOrder, Checksum, PageCount, Salts};
 
 use super::ffi::randomness;
 

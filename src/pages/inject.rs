@@ -11,10 +11,10 @@ use super::page_order::PageOrder;
 use super::wal_index::{failed, read_header};
 use std::borrow::Cow;
 
-use mutants::Bug;
-use wal::format::{frame_bytes, frame_offset};
-use wal::index::{self, IndexHeader, region_of_frame};
-use wal::{
+use wallaby_mutants::Bug;
+use wallaby_wal::format::{frame_bytes, frame_offset};
+use wallaby_wal::index::{self, IndexHeader, region_of_frame};
+use wallaby_wal::{
     ByteOrder, DatabaseHash, FrameHeader, PageCount, PageHash, PageNumber, PageSize, Salts,
     WalHeader,
 };
@@ -26,7 +26,7 @@ use super::shim::Shim;
 
 /// Frames are buffered up to this size before they are written.
 const CHUNK_BYTES: usize = 64 * 1024;
-const WAL_HEADER_BYTES: usize = wal::format::WAL_HEADER_BYTES;
+const WAL_HEADER_BYTES: usize = wallaby_wal::format::WAL_HEADER_BYTES;
 
 /// A fallible iterator over page numbers and images.
 pub type Pages<'a, 'p> = dyn Iterator<Item = Result<(PageNumber, Cow<'p, [u8]>), Error>> + 'a;
@@ -313,7 +313,7 @@ impl Tail {
     fn publish(&mut self, page_count: PageCount) {
         self.header.change = self.header.change.wrapping_add(1);
         self.header.frame_max = self.frame_last;
-        self.header.page_count = if mutants::is(Bug::NotShrunk) {
+        self.header.page_count = if wallaby_mutants::is(Bug::NotShrunk) {
             page_count.max(self.header.page_count)
         } else {
             page_count

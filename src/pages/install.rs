@@ -13,7 +13,7 @@
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::checkpoint_record::CheckpointRecord;
 use super::disk_calls::{DiskTarget, disk_call, disk_sync};

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 use super::capture::word;
 
@@ -110,7 +110,7 @@ impl LoadFile {
     /// Frees the disk space of [`Self::pages_between`], which must not be read again.
     pub fn discard(&self, start: PageCount, end: PageCount) {
         let range = start.file_bytes(self.page_size)..end.file_bytes(self.page_size);
-        platform::punch_hole(&self.file, range);
+        wallaby_platform::punch_hole(&self.file, range);
     }
 }
 

@@ -15,11 +15,11 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::FileExt;
 
-use mutants::Bug;
 use parking_lot::Mutex;
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes};
-use wal::index::IndexHeader;
-use wal::{Checksum, PageNumber, Salts, Stop, WalHeader, Walker};
+use wallaby_mutants::Bug;
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes};
+use wallaby_wal::index::IndexHeader;
+use wallaby_wal::{Checksum, PageNumber, Salts, Stop, WalHeader, Walker};
 
 use super::checkpoint_record::CheckpointRecord;
 use super::error::{Error, OverlayError};
@@ -60,12 +60,12 @@ impl DurableOverlay {
     /// Returns whether the record depends on the WAL, which then must not be restarted.
     pub(super) fn needs_wal(&self) -> bool {
         let is_needed = self.get().is_some();
-        is_needed && !mutants::is(Bug::RestartBeforeRecord)
+        is_needed && !wallaby_mutants::is(Bug::RestartBeforeRecord)
     }
 
     /// Returns how many frames of the WAL with this header may be copied to the main file.
     pub(super) fn recorded_frames(&self, header: &IndexHeader) -> u32 {
-        if mutants::is(Bug::PagesBeforeRecord) {
+        if wallaby_mutants::is(Bug::PagesBeforeRecord) {
             return header.frame_max;
         }
         match self.get() {

@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
-use wal::{PageHash, PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
+use wallaby_wal::{PageHash, PageNumber, PageSize};
 
 use super::corruption::{CorruptPage, PageLocation, RepairState};
 use super::disk_calls::{DiskCalls, DiskTarget};

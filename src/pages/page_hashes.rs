@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::disk_calls::{DiskTarget, disk_call};
 use super::error::Error;

@@ -1,6 +1,6 @@
 //! Validation of the order and completeness of a transaction's pages.
 
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 use super::error::Error;
 

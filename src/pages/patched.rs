@@ -4,8 +4,8 @@ use std::io;
 use std::ops::Range;
 
 use bytes::Bytes;
-use wal::patch::{self, PAGES_MAX};
-use wal::{DeltaHeader, DeltaWriter, Encoding, PageNumber};
+use wallaby_wal::patch::{self, PAGES_MAX};
+use wallaby_wal::{DeltaHeader, DeltaWriter, Encoding, PageNumber};
 
 use super::capture::{Captured, CapturedImages};
 use super::snapshot::DatabaseSnapshot;

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
-use mutants::Bug;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber};
+use wallaby_mutants::Bug;
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber};
 
 use super::error::Error;
 use super::heap::HeapCharge;
@@ -105,7 +105,7 @@ impl PendingCommits {
         // Every transaction reads page 1, in which a pending commit changes only counters.
         if page != PageNumber::FIRST
             && let Some((offset, _)) = self.find(page)
-            && !mutants::is(Bug::PendingReadUnmarked)
+            && !wallaby_mutants::is(Bug::PendingReadUnmarked)
         {
             self.read = self.read.max(offset + 1);
         }

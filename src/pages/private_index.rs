@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 
-use wal::PageNumber;
-use wal::index::{self, region_of_frame};
+use wallaby_wal::PageNumber;
+use wallaby_wal::index::{self, region_of_frame};
 
 const WORD_BYTES: usize = size_of::<u32>();
 

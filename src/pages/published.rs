@@ -1,8 +1,8 @@
 //! Read access to the last published commit, which is the state that readers see.
 
-use wal::format::{FRAME_HEADER_BYTES, frame_offset};
-use wal::index::{IndexHeader, region_of_frame};
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
+use wallaby_wal::index::{IndexHeader, region_of_frame};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 use super::error::Error;
 use super::ffi;

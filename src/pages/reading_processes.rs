@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use wal::index::{LOCK_READ_0, READ_MARKS};
+use wallaby_wal::index::{LOCK_READ_0, READ_MARKS};
 
 use super::start_lock::StartLock;
 
@@ -16,7 +16,7 @@ use super::start_lock::StartLock;
 pub fn reading_processes(dir: &Path) -> BTreeSet<u32> {
     let index = dir.join(format!("{}-shm", StartLock::FILE_NAME));
     let marks = MARKS_OFFSET..MARKS_OFFSET + READ_MARKS as u64;
-    let mut readers = platform::record_lock_holders(&index, marks);
+    let mut readers = wallaby_platform::record_lock_holders(&index, marks);
     readers.remove(&std::process::id());
     readers
 }

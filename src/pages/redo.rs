@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use wal::{
+use wallaby_wal::{
     DatabaseHash, FrameHeader, PageCount, PageHash, PageNumber, PageSize, Position, Salts,
     WalHeader,
 };

@@ -9,8 +9,8 @@ use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 use std::time::Duration;
 
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
-use wal::{DatabaseHash, FrameHeader, PageHash, Position, Stop, WalHeader, Walker};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
+use wallaby_wal::{DatabaseHash, FrameHeader, PageHash, Position, Stop, WalHeader, Walker};
 
 use super::checkpoint_record::CheckpointRecord;
 use super::error::Error;

@@ -7,9 +7,9 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::sync::Arc;
 
-use mutants::Bug;
-use wal::format::{frame_bytes, frame_offset};
-use wal::{PageCount, PageHash, PageNumber, index};
+use wallaby_mutants::Bug;
+use wallaby_wal::format::{frame_bytes, frame_offset};
+use wallaby_wal::{PageCount, PageHash, PageNumber, index};
 
 use super::capture::FullReason;
 use super::corruption::{CorruptPage, PageLocation};
@@ -84,7 +84,7 @@ impl Shim {
 
     /// Rejects all further writes, and tells the gate why.
     pub(super) fn latch(&self, cause: &str) {
-        if !mutants::is(Bug::FailedCommitNotLatched) && !self.is_latched.replace(true) {
+        if !wallaby_mutants::is(Bug::FailedCommitNotLatched) && !self.is_latched.replace(true) {
             self.with_writer(|writer| writer.gate.fail(cause));
         }
     }
@@ -210,7 +210,7 @@ impl Shim {
     /// Makes this connection the only writer and checkpointer of the file, until it is closed.
     pub(super) fn become_writer(&self, writer: WriterState) -> Result<(), ResultCode> {
         self.main.region(0)?;
-        let last = if mutants::is(Bug::CheckpointerNotExcluded) {
+        let last = if wallaby_mutants::is(Bug::CheckpointerNotExcluded) {
             index::LOCK_WRITE
         } else {
             index::LOCK_CHECKPOINT
@@ -300,7 +300,9 @@ fn reserve(writer: &mut WriterState, wal_bytes: u64) -> io::Result<()> {
     // If the file system cannot preallocate, running out of space after the commit latches the
     // database.
     let range = writer.reserved..end;
-    disk_call(DiskTarget::Database, || platform::preallocate(wal, range))?;
+    disk_call(DiskTarget::Database, || {
+        wallaby_platform::preallocate(wal, range)
+    })?;
     writer.reserved = end;
     Ok(())
 }

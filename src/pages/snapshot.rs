@@ -6,9 +6,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 
-use wal::format::{FRAME_HEADER_BYTES, frame_offset};
-use wal::index::{self, BACKFILL_OFFSET, region_of_frame};
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
+use wallaby_wal::index::{self, BACKFILL_OFFSET, region_of_frame};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::corruption::{PageLocation, RepairState};
 use super::error::Error;

@@ -20,11 +20,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use platform::{RangeLock, lock_range};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
-use wal::{PageNumber, PageSize};
+use wallaby_platform::{RangeLock, lock_range};
+use wallaby_wal::{PageNumber, PageSize};
 
 use super::directory::Directory;
 use super::disk_calls::{DiskTarget, disk_call, disk_sync};

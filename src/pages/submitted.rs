@@ -6,8 +6,8 @@
 //! The pages are untrusted. Whatever could make a node fail to encode, inject or open them is
 //! rejected before the gate is called. B-trees are not checked.
 
-use wal::format::{FRAME_HEADER_BYTES, frame_offset};
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::capture::{Frames, FullReason, LastImages};
 use super::commit::{Commit, CommitError};

@@ -4,7 +4,7 @@
 //! header (`lockBtree` and `sqlite3InitOne` in SQLite). Fields that are not checked here can only
 //! make statements fail. `genesis.rs` shows the layout.
 
-use wal::{PageCount, PageSize};
+use wallaby_wal::{PageCount, PageSize};
 
 use super::capture::word;
 

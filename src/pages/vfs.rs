@@ -19,7 +19,7 @@ use std::time::UNIX_EPOCH;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
-use wal::index;
+use wallaby_wal::index;
 
 use super::callback_panic::catch_callback_panic;
 use super::capture::FullReason;

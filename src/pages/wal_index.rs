@@ -1,7 +1,7 @@
 //! Read access to the shared-memory WAL-index.
 
-use wal::PageNumber;
-use wal::index::{self, IndexHeader};
+use wallaby_wal::PageNumber;
+use wallaby_wal::index::{self, IndexHeader};
 
 use super::error::Error;
 use super::ffi::{self, ResultCode};

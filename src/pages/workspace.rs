@@ -18,9 +18,9 @@ use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
-use mutants::Bug;
-use wal::format::{FRAME_HEADER_BYTES, frame_bytes};
-use wal::{PageCount, PageHash, PageNumber, PageSize};
+use wallaby_mutants::Bug;
+use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_bytes};
+use wallaby_wal::{PageCount, PageHash, PageNumber, PageSize};
 
 use super::callback_panic::is_callback_panic_pending;
 use super::capture::{CommitFrame, Frames, FullReason, LastImages, word};
@@ -121,7 +121,7 @@ impl Workspace {
     /// Starts to record which pending commits SQL reads. SQLite's cache would hide such reads.
     pub(super) fn track_reads(&self) {
         self.pending.borrow_mut().forget_reads();
-        if self.has_pending() && !mutants::is(Bug::PendingPageCached) {
+        if self.has_pending() && !wallaby_mutants::is(Bug::PendingPageCached) {
             self.must_drop_cache.set(true);
         }
     }
@@ -271,7 +271,9 @@ impl Workspace {
             return;
         }
         let has_dropped = self.pending.borrow_mut().remove_dropped();
-        if self.must_drop_cache.take() || (has_dropped && !mutants::is(Bug::DroppedPageCached)) {
+        if self.must_drop_cache.take()
+            || (has_dropped && !wallaby_mutants::is(Bug::DroppedPageCached))
+        {
             self.index.invalidate();
         }
     }
@@ -394,8 +396,8 @@ impl Workspace {
         let may_pend = self
             .shim
             .with_writer(|writer| writer.gate.may_pend(pages, self.page_size))
-            && (page_count >= self.page_count() || mutants::is(Bug::ShrinkingCommitPends))
-            && (self.keeps_first_page(frames, last) || mutants::is(Bug::HeaderChangePends));
+            && (page_count >= self.page_count() || wallaby_mutants::is(Bug::ShrinkingCommitPends))
+            && (self.keeps_first_page(frames, last) || wallaby_mutants::is(Bug::HeaderChangePends));
         may_pend.then(|| HeapCharge::if_plentiful((pages * self.page_size.len()) as u64))?
     }
 

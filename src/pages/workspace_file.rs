@@ -17,7 +17,7 @@ use std::{ptr, slice};
 use libsqlite3_sys as sqlite;
 use parking_lot::Mutex;
 use rusqlite::{Connection, OpenFlags};
-use wal::index;
+use wallaby_wal::index;
 
 use super::callback_panic::catch_callback_panic;
 use super::commit::PANIC_IN_COMMIT;

@@ -42,7 +42,7 @@ use std::time::Instant;
 
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
-use wal::{ClusterId, CommitTime, Position};
+use wallaby_wal::{ClusterId, CommitTime, Position};
 
 use crate::types::{Entry, Vote, log_id_of, position_of};
 use queue::LogQueue;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use wal::Position;
+use wallaby_wal::Position;
 
 use super::responder::ProposalResponder;
 

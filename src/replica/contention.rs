@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use sql::Fallback;
+use wallaby_sql::Fallback;
 
 /// The debts of one database's statements on this node, each with its last cause.
 #[derive(Default)]

@@ -55,21 +55,21 @@ use group::Group;
 use read_index::{READINESS, catch_up_with_leader};
 use recent::Recent;
 use restoring::Restoring;
-use runtime::active_requests::ActiveRequests;
-use runtime::auth::Credentials;
-use runtime::blocking::blocking;
-use runtime::changes::{FeedError, FeedRequest};
-use runtime::config::DatabaseConfig;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::outcomes::Outcomes;
-use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use status::Monitor;
-use store::disk_space::{reserve, upload_reserve};
-use store::scratch::free_bytes;
-use store::snapshot::SnapshotReader;
-use store::upload::Upload;
-use transport::BoxFuture;
+use wallaby_runtime::active_requests::ActiveRequests;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::changes::{FeedError, FeedRequest};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::outcomes::Outcomes;
+use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use wallaby_store::disk_space::{reserve, upload_reserve};
+use wallaby_store::scratch::free_bytes;
+use wallaby_store::snapshot::SnapshotReader;
+use wallaby_store::upload::Upload;
+use wallaby_transport::BoxFuture;
 
 /// A cheap handle to a database. It stays valid while the replica is reopened, and sends each
 /// request to the node that must serve it. After the database is closed, requests fail with
@@ -102,7 +102,7 @@ impl Database {
 
     /// What the database holds of the process.
     #[must_use]
-    pub fn tenant(&self) -> &pages::Tenant {
+    pub fn tenant(&self) -> &wallaby_pages::Tenant {
         &self.slot.health.tenant
     }
 

@@ -14,27 +14,27 @@ use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::replica::active_requests::ActiveRequestsQuery;
-use consensus::host_heartbeats;
-use consensus::join_auth::HasUsersRequest;
-use consensus::match_index::MatchIndexRequest;
-use consensus::peers::append_frame;
-use consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
-use consensus::peers::wire::{
+use wallaby_consensus::host_heartbeats;
+use wallaby_consensus::join_auth::HasUsersRequest;
+use wallaby_consensus::match_index::MatchIndexRequest;
+use wallaby_consensus::peers::append_frame;
+use wallaby_consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
+use wallaby_consensus::peers::wire::{
     self, AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, Heartbeat, JoinRequest,
     PreVote, SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
-use consensus::progress::ProgressRequest;
-use consensus::recent::{EventsRequest, SamplesRequest};
-use consensus::remains::RemainsRequest;
-use consensus::resignation::SyncTimeRequest;
-use consensus::rollback::{HasCommitRequest, LogEndRequest};
-use runtime::call::{Call, CallError, Kind, Request};
-use store::identity::Identity;
-use store::manifest::Manifest;
-use store::repair::{AppliedIndexRequest, MissingPagesRequest, PagesRequest};
-use store::spool::{IncomingPages, Spool};
-use transport::{ProtocolVersion, VersionRange};
-use wal::{PageNumber, PageSize};
+use wallaby_consensus::progress::ProgressRequest;
+use wallaby_consensus::recent::{EventsRequest, SamplesRequest};
+use wallaby_consensus::remains::RemainsRequest;
+use wallaby_consensus::resignation::SyncTimeRequest;
+use wallaby_consensus::rollback::{HasCommitRequest, LogEndRequest};
+use wallaby_runtime::call::{Call, CallError, Kind, Request};
+use wallaby_store::identity::Identity;
+use wallaby_store::manifest::Manifest;
+use wallaby_store::repair::{AppliedIndexRequest, MissingPagesRequest, PagesRequest};
+use wallaby_store::spool::{IncomingPages, Spool};
+use wallaby_transport::{ProtocolVersion, VersionRange};
+use wallaby_wal::{PageNumber, PageSize};
 
 /// The error of any decoder.
 pub type AnyError = Box<dyn std::error::Error>;

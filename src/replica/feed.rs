@@ -17,20 +17,20 @@ pub(crate) mod retention;
 
 use std::sync::Arc;
 
-use consensus::Consensus;
-use raft_log::log::Log;
-use runtime::changes::FeedPosition;
-use runtime::config::DatabaseConfig;
-use runtime::consumers::Consumers;
-use runtime::environment::Environment;
-use runtime::pool::Share;
-use store::applied_state::AppliedStateTracker;
-use store::disk_space::DiskSpace;
-use store::hash_chain::HashChain;
-use store::open::Store;
-use store::settings::SettingsStore;
-use store::watches::Watches;
-use wal::Position;
+use wallaby_consensus::Consensus;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::changes::FeedPosition;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::consumers::Consumers;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::pool::Share;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::hash_chain::HashChain;
+use wallaby_store::open::Store;
+use wallaby_store::settings::SettingsStore;
+use wallaby_store::watches::Watches;
+use wallaby_wal::Position;
 
 /// Serves this replica's log to the consumers of its changes.
 pub(crate) struct Changes {

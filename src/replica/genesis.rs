@@ -5,15 +5,15 @@ use std::sync::Arc;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::restore::Restore;
-use consensus::Consensus;
-use pages::{AutoVacuum, genesis_page};
-use raft_log::{LeaderId, ProposalResponder};
-use runtime::config::{DatabaseConfig, MembershipPolicy};
-use runtime::environment::Environment;
-use store::applied_state::AppliedStateTracker;
-use store::gate::Origin;
-use store::open::Store;
-use wal::{
+use wallaby_consensus::Consensus;
+use wallaby_pages::{AutoVacuum, genesis_page};
+use wallaby_raft_log::{LeaderId, ProposalResponder};
+use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy};
+use wallaby_runtime::environment::Environment;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::gate::Origin;
+use wallaby_store::open::Store;
+use wallaby_wal::{
     Chunk, ClusterVersion, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash,
     PageNumber, Settings,
 };

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::mount_registry::MountRegistry;
-use consensus::leadership_transfer::TransferHooks;
-use runtime::status::ArchiveStatus;
-use store::transaction::lost;
-use store::transactions::Transactions;
-use transport::BoxFuture;
+use wallaby_consensus::leadership_transfer::TransferHooks;
+use wallaby_runtime::status::ArchiveStatus;
+use wallaby_store::transaction::lost;
+use wallaby_store::transactions::Transactions;
+use wallaby_transport::BoxFuture;
 
 /// Tells consensus about the archive, transactions and mounts, which it does not know.
 pub(crate) struct Handover {

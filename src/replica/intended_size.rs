@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
-use consensus::group::RaftGroup;
-use consensus::{Consensus, MemberAdmin};
-use runtime::requests::{LeaderError, RequestError};
-use runtime::status::MemberRole;
-use store::settings::{Change, SettingsStore};
-use wal::Departures;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_consensus::{Consensus, MemberAdmin};
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::MemberRole;
+use wallaby_store::settings::{Change, SettingsStore};
+use wallaby_wal::Departures;
 
 /// Removes members on the leader, and keeps the record of departures in step.
 pub(crate) struct IntendedSize {

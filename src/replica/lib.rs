@@ -50,8 +50,6 @@ mod settings_leader;
 mod slot;
 mod transactions;
 
-pub use consensus::host_heartbeats;
-pub use consensus::remains::Reach;
 pub use database::Database;
 pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};
@@ -65,29 +63,31 @@ pub use database::status::{LeaderProbeError, Monitor};
 pub use forwarding::messages::ArchivedIdentity;
 pub use maintenance::MaintenanceError;
 pub use mounts::MountRequest;
-pub use raft_log::log::SegmentName;
 pub use scrub::{ScrubError, ScrubMode};
 pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::{DirectoryLock, Resources, Slot};
-pub use store::data_dir::{check_auth, record_auth, take_data_dir};
-pub use store::disk_space::reserve as disk_reserve_bytes;
-pub use store::disk_watch::DISK_WATCH_INTERVAL;
-pub use store::member_list::has_joined;
-pub use store::rebuild::{describe as describe_corruption, seed_spool};
-pub use store::scratch::Scratch;
-pub use store::scrub_files;
-pub use store::snapshot::SnapshotReader;
-pub use store::stages::Stage;
-pub use store::traced::{TracedStage, TracedStages};
-pub use store::upload::{Content, Upload};
-pub use store::writer_thread::CheckpointError;
+pub use wallaby_consensus::host_heartbeats;
+pub use wallaby_consensus::remains::Reach;
+pub use wallaby_raft_log::log::SegmentName;
+pub use wallaby_store::data_dir::{check_auth, record_auth, take_data_dir};
+pub use wallaby_store::disk_space::reserve as disk_reserve_bytes;
+pub use wallaby_store::disk_watch::DISK_WATCH_INTERVAL;
+pub use wallaby_store::member_list::has_joined;
+pub use wallaby_store::rebuild::{describe as describe_corruption, seed_spool};
+pub use wallaby_store::scratch::Scratch;
+pub use wallaby_store::scrub_files;
+pub use wallaby_store::snapshot::SnapshotReader;
+pub use wallaby_store::stages::Stage;
+pub use wallaby_store::traced::{TracedStage, TracedStages};
+pub use wallaby_store::upload::{Content, Upload};
+pub use wallaby_store::writer_thread::CheckpointError;
 
 /// Read-only access to the files of a data directory, for inspection tools. The directory may be in
 /// use by a running node.
 pub mod files {
-    pub use store::data_dir::REJOINED;
-    pub use store::identity::{FILE as IDENTITY, Identity};
-    pub use store::manifest::{Manifest, ManifestError};
-    pub use store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
+    pub use wallaby_store::data_dir::REJOINED;
+    pub use wallaby_store::identity::{FILE as IDENTITY, Identity};
+    pub use wallaby_store::manifest::{Manifest, ManifestError};
+    pub use wallaby_store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
 }

@@ -28,30 +28,30 @@ use crate::maintenance::Maintenance;
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::{SettingsLeader, WRITE_TIMEOUT};
-use consensus::Consensus;
-use consensus::group::RaftGroup;
-use consensus::peers::wire;
-use consensus::quorum_space::QuorumSpace;
-use raft_log::LeaderId;
-use runtime::blocking::{blocking, isolated};
-use runtime::call::open;
-use runtime::client;
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
-use runtime::timers::{Timer, Timers};
-use sql::{CancelToken, Program, RequestKind, StatementResult, Value};
-use store::disk_space::{DiskSpace, reserve};
-use store::open::Store;
-use store::reply_cache::{CacheLookup, ReplyCache};
-use store::settings::SettingsStore;
-use store::upload::{Upload, failed};
-use store::watches::Watches;
-use store::write::{WriteQueue, served};
-use store::writer_thread::{Load, LoadKind, LoadSource, WriterHandle};
-use transport::{Endpoint, FrameReader, FrameWriter, TransportError};
-use wal::Settings;
+use wallaby_consensus::Consensus;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_consensus::peers::wire;
+use wallaby_consensus::quorum_space::QuorumSpace;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::blocking::{blocking, isolated};
+use wallaby_runtime::call::open;
+use wallaby_runtime::client;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use wallaby_runtime::timers::{Timer, Timers};
+use wallaby_sql::{CancelToken, Program, RequestKind, StatementResult, Value};
+use wallaby_store::disk_space::{DiskSpace, reserve};
+use wallaby_store::open::Store;
+use wallaby_store::reply_cache::{CacheLookup, ReplyCache};
+use wallaby_store::settings::SettingsStore;
+use wallaby_store::upload::{Upload, failed};
+use wallaby_store::watches::Watches;
+use wallaby_store::write::{WriteQueue, served};
+use wallaby_store::writer_thread::{Load, LoadKind, LoadSource, WriterHandle};
+use wallaby_transport::{Endpoint, FrameReader, FrameWriter, TransportError};
+use wallaby_wal::Settings;
 
 /// Performs loads on the leader, and sends them there.
 pub(crate) struct Loads {
@@ -59,7 +59,7 @@ pub(crate) struct Loads {
     options: Arc<DatabaseConfig>,
     disk_space: Arc<DiskSpace>,
     endpoint: Endpoint,
-    tenant: pages::Tenant,
+    tenant: wallaby_pages::Tenant,
     watches: Watches,
     settings: Arc<SettingsStore>,
     reply_cache: Arc<ReplyCache>,

@@ -14,23 +14,23 @@ use tokio::sync::oneshot;
 
 use crate::feed::Changes;
 use crate::maintenance::disk_usage::DiskSample;
-use consensus::Consensus;
-use consensus::group::RaftGroup;
-use consensus::peers::transfers::Transfers;
-use raft_log::log::Log;
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::requests::RequestError;
-use runtime::sampled::Sampled;
-use runtime::status::{ArchiveStatus, CheckpointResult};
-use store::applied_state::AppliedStateTracker;
-use store::disk_space::DiskSpace;
-use store::open::Store;
-use store::repair::Repairs;
-use store::transactions::Transactions;
-use store::watches::Watches;
-use store::writer_thread::{CheckpointError, Job, WriterHandle};
+use wallaby_consensus::Consensus;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_consensus::peers::transfers::Transfers;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::sampled::Sampled;
+use wallaby_runtime::status::{ArchiveStatus, CheckpointResult};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::open::Store;
+use wallaby_store::repair::Repairs;
+use wallaby_store::transactions::Transactions;
+use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::{CheckpointError, Job, WriterHandle};
 
 /// Why a manual checkpoint or log purge failed.
 #[derive(Debug, thiserror::Error)]
@@ -181,7 +181,7 @@ impl Maintenance {
     async fn wait_metrics(
         &self,
         what: &'static str,
-        is_there: impl Fn(&openraft::RaftMetrics<raft_log::TypeConfig>) -> bool,
+        is_there: impl Fn(&openraft::RaftMetrics<wallaby_raft_log::TypeConfig>) -> bool,
     ) -> Result<(), MaintenanceError> {
         let mut metrics = self.consensus.raft().metrics();
         let waiting = async {

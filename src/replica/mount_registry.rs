@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use mount_protocol::{CommandState, MountId, Report};
-use runtime::auth::Permission;
-use runtime::client::Client;
-use runtime::mounts::{MountState, MountStatus, MountsStatus};
-use wal::MountLease;
+use wallaby_mount_protocol::{CommandState, MountId, Report};
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wallaby_wal::MountLease;
 
 /// The connected mounts, and what the rest of the replica must know about them.
 #[derive(Default)]
@@ -418,8 +418,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use runtime::authorizer::Authorizer;
-    use runtime::memory::MemoryLimit;
+    use wallaby_runtime::authorizer::Authorizer;
+    use wallaby_runtime::memory::MemoryLimit;
 
     /// A mount of release 0.3 asks for the lease on its only connection, and never reports.
     #[tokio::test]

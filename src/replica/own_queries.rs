@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use sql::{CancelToken, Readers, RequestKind, RqliteProgram, StatementResult, Value};
+use wallaby_sql::{CancelToken, Readers, RequestKind, RqliteProgram, StatementResult, Value};
 
 /// Runs queries, and returns the first value of the last one or the message of the failure.
 pub(crate) async fn read(readers: &Readers, queries: &[&str]) -> Result<Option<Value>, String> {

@@ -33,26 +33,28 @@ use tokio::sync::oneshot;
 
 use crate::forwarding::messages::{ReadPurpose, Run};
 use crate::restore::{PENDING, Restore};
-use consensus::Consensus;
-use consensus::rounds::{RoundRunner, Rounds};
-use mutants::Bug;
-use raft_log::log::Log;
-use raft_log::{ProposalResponder, log_id_of, position_of};
-use runtime::auth::Credentials;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::requests::{Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse};
-use runtime::{active_requests, client};
-use sql::{CancelToken, HeldReader, Program, Reply};
-use store::applied_state::AppliedStateTracker;
-use store::disk_space::DiskSpace;
-use store::in_flight::{ChunkedPhase, InFlight};
-use store::open::Store;
-use store::repair::Repairs;
-use store::watches::Watches;
-use store::write::served;
-use transport::BoxFuture;
-use wal::Position;
+use wallaby_consensus::Consensus;
+use wallaby_consensus::rounds::{RoundRunner, Rounds};
+use wallaby_mutants::Bug;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{ProposalResponder, log_id_of, position_of};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::requests::{
+    Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse,
+};
+use wallaby_runtime::{active_requests, client};
+use wallaby_sql::{CancelToken, HeldReader, Program, Reply};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::in_flight::{ChunkedPhase, InFlight};
+use wallaby_store::open::Store;
+use wallaby_store::repair::Repairs;
+use wallaby_store::watches::Watches;
+use wallaby_store::write::served;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::Position;
 
 /// Identifies the reads that can share one ReadIndex request.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
@@ -422,7 +424,7 @@ impl Reads {
 
     /// On the leader, confirms leadership with a quorum and returns the read index.
     pub(crate) async fn confirmed(&self) -> Result<Position, LeaderError> {
-        if mutants::is(Bug::ReadIndexUnconfirmed) {
+        if wallaby_mutants::is(Bug::ReadIndexUnconfirmed) {
             return self
                 .applied_state
                 .positions()
@@ -446,7 +448,7 @@ impl Reads {
     ) -> Result<bool, RequestError> {
         let leadership = (confirmed.term, confirmed.node);
         let mut led = self.consensus.watch_leader();
-        let awaited = !mutants::is(Bug::ReadIndexNotAwaited);
+        let awaited = !wallaby_mutants::is(Bug::ReadIndexNotAwaited);
         if awaited && self.applied_state.positions().index() < confirmed.index {
             tokio::select! {
                 applied = self.applied(confirmed.index, deadline) => applied?,

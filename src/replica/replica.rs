@@ -26,13 +26,13 @@ use crate::restore::Restore;
 use crate::scrub::Scrubber;
 use crate::settings_leader::SettingsLeader;
 use crate::transactions::TransactionService;
-use consensus::group::RaftGroup;
-use runtime::active_requests::ActiveRequests;
-use runtime::environment::Environment;
-use runtime::status::SqliteInfo;
-use store::open::Store;
-use store::repair_task;
-use store::write::WriteQueue;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_runtime::active_requests::ActiveRequests;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::status::SqliteInfo;
+use wallaby_store::open::Store;
+use wallaby_store::repair_task;
+use wallaby_store::write::WriteQueue;
 
 /// An open database. It only holds its parts together, and none of them refers back to it.
 pub(crate) struct Replica {

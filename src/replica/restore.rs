@@ -17,18 +17,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use consensus::Consensus;
-use consensus::group::RaftGroup;
-use consensus::leadership_transfer::LeadershipTransfer;
-use consensus::progress::MembersProgress;
-use runtime::checks::Check;
-use runtime::config::DatabaseConfig;
-use runtime::requests::RequestError;
-use runtime::timers::Timer;
-use store::applied_state::AppliedStateTracker;
-use store::open::Store;
-use store::settings::SettingsStore;
-use store::watches::Watches;
+use wallaby_consensus::Consensus;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_consensus::leadership_transfer::LeadershipTransfer;
+use wallaby_consensus::progress::MembersProgress;
+use wallaby_runtime::checks::Check;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::timers::Timer;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::open::Store;
+use wallaby_store::settings::SettingsStore;
+use wallaby_store::watches::Watches;
 
 /// Whether the database must still be restored, by this node or by another.
 pub(crate) struct Restore {

@@ -11,23 +11,23 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use consensus::membership::Membership;
-use pages::{CheckpointRecord, PageCheck, ScrubProgress};
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::checks::{Check, Problem};
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::health::Health;
-use store::applied_state::AppliedStateTracker;
-use store::member_list::MemberList;
-use store::open::Store;
-use store::repair::Repairs;
-use store::reply_cache::{self, ReplyCache};
-use store::scrub_files;
-use store::settings::SettingsStore;
-use store::writer_thread::{Job, WriterHandle};
+use wallaby_consensus::membership::Membership;
+use wallaby_pages::{CheckpointRecord, PageCheck, ScrubProgress};
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::member_list::MemberList;
+use wallaby_store::open::Store;
+use wallaby_store::repair::Repairs;
+use wallaby_store::reply_cache::{self, ReplyCache};
+use wallaby_store::scrub_files;
+use wallaby_store::settings::SettingsStore;
+use wallaby_store::writer_thread::{Job, WriterHandle};
 
 /// For whom a scrub runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -326,7 +326,7 @@ fn missing_or_corrupt(file: &str) -> String {
 fn restore_directories(dir: &Path) -> Result<bool, Error> {
     let mut missing = vec![dir.join("log"), dir.join(reply_cache::DIRECTORY)];
     missing.retain(|path| matches!(path.try_exists(), Ok(false)));
-    let directory = pages::Directory::new(dir);
+    let directory = wallaby_pages::Directory::new(dir);
     for path in &missing {
         let mut builder = std::fs::DirBuilder::new();
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);

@@ -15,19 +15,19 @@ use crate::forwarding::messages::{
 };
 use crate::mount_registry::MountRegistry;
 use crate::restore::Restore;
-use consensus::Consensus;
-use pages::Tenant;
-use runtime::call::call;
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::requests::{LeaderError, RequestError};
-use runtime::status::MemberStatus;
-use sql::{Program, RequestKind};
-use store::open::Store;
-use store::settings::{Change, SettingsStore};
-use store::transactions::Transactions;
-use store::write::WriteQueue;
-use wal::{ClusterId, ClusterVersion, SessionSecret};
+use wallaby_consensus::Consensus;
+use wallaby_pages::Tenant;
+use wallaby_runtime::call::call;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::MemberStatus;
+use wallaby_sql::{Program, RequestKind};
+use wallaby_store::open::Store;
+use wallaby_store::settings::{Change, SettingsStore};
+use wallaby_store::transactions::Transactions;
+use wallaby_store::write::WriteQueue;
+use wallaby_wal::{ClusterId, ClusterVersion, SessionSecret};
 
 /// Commits changes of the settings while this node is the leader.
 pub(crate) struct SettingsLeader {

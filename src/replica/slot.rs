@@ -24,28 +24,28 @@ use parking_lot::Mutex;
 
 use crate::health::backups::Backups;
 use claim::ClaimedDirectory;
-use consensus::host_heartbeats::HostHeartbeats;
-use consensus::join_auth::JoinAuthorizer;
-use consensus::membership::Membership;
-use consensus::peers::snapshot_receiver::SnapshotReceiver;
-use consensus::search::ClusterSearch;
-use raft_log::log::Files;
-use runtime::active_requests::ActiveRequests;
-use runtime::authorizer::Authorizer;
-use runtime::budgets::Budgets;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::counters::{Counters, NodeCounter};
-use runtime::health::Health;
-use runtime::host_health::HostHealth;
-use runtime::requests::RequestError;
-use runtime::status::ArchiveStatus;
-use runtime::tasks::Tasks;
-use sql::ReaderThreads;
 use state::{ReplicaCell, SlotState, UsedReplica};
-use store::disk_space::DiskSpace;
-use store::disk_watch::CallAges;
-use store::traced::TracedStages;
-use transport::{Endpoint, GroupId};
+use wallaby_consensus::host_heartbeats::HostHeartbeats;
+use wallaby_consensus::join_auth::JoinAuthorizer;
+use wallaby_consensus::membership::Membership;
+use wallaby_consensus::peers::snapshot_receiver::SnapshotReceiver;
+use wallaby_consensus::search::ClusterSearch;
+use wallaby_raft_log::log::Files;
+use wallaby_runtime::active_requests::ActiveRequests;
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::budgets::Budgets;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::host_health::HostHealth;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::ArchiveStatus;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_sql::ReaderThreads;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::disk_watch::CallAges;
+use wallaby_store::traced::TracedStages;
+use wallaby_transport::{Endpoint, GroupId};
 
 /// What a host lends to each of its databases, besides its runtime.
 #[derive(Clone)]
@@ -59,9 +59,9 @@ pub struct Resources {
     /// The threads that run queries.
     pub readers: ReaderThreads,
     /// The statement statistics of this database, which the host keeps while it sleeps.
-    pub statistics: Arc<sql::Statistics>,
+    pub statistics: Arc<wallaby_sql::Statistics>,
     /// Is charged for what the database holds of the process.
-    pub tenant: pages::Tenant,
+    pub tenant: wallaby_pages::Tenant,
     /// What the database may use.
     pub budgets: Arc<Budgets>,
     /// The counters, which add up the events of all databases.
@@ -171,7 +171,7 @@ impl Slot {
                 .start_cluster_tasks(&replica.env, &replica.store);
             let env = &replica.env;
             let size = Arc::clone(&replica.intended_size);
-            let reaping = consensus::reaping::reap(
+            let reaping = wallaby_consensus::reaping::reap(
                 Arc::clone(&replica.group.consensus),
                 Arc::clone(&replica.group.progress),
                 move |raft_id| Arc::clone(&size).reap(raft_id),
@@ -184,7 +184,7 @@ impl Slot {
 
     /// Looks for calls to the disk that do not return. Call this once per
     /// [`DISK_WATCH_INTERVAL`](crate::DISK_WATCH_INTERVAL), from a thread that never uses the disk.
-    pub fn observe_disk(&self, pending: &[pages::PendingCall]) {
+    pub fn observe_disk(&self, pending: &[wallaby_pages::PendingCall]) {
         self.call_ages.lock().observe(&self.health, pending);
     }
 
@@ -197,7 +197,7 @@ impl Slot {
     /// Closes the replica: transfers leadership if configured, checkpoints, and joins its tasks and
     /// threads. Only disk I/O may outlast `deadline`. Closing the slot of the default database also
     /// closes the endpoint.
-    pub fn close(&self, deadline: Instant) -> transport::BoxFuture<'_, DirectoryLock> {
+    pub fn close(&self, deadline: Instant) -> wallaby_transport::BoxFuture<'_, DirectoryLock> {
         Box::pin(async move {
             self.health.mark_closing();
             // A replica that is still opening must not enter its slot afterwards.
@@ -246,7 +246,7 @@ impl Slot {
                 let reason = if membership.search.may_bootstrap || membership.cluster().is_some() {
                     "this node does not belong to a cluster yet".to_owned()
                 } else {
-                    consensus::membership::MISSING_DATA.to_owned()
+                    wallaby_consensus::membership::MISSING_DATA.to_owned()
                 };
                 let blocked = self.disk_space.start_blocked();
                 Err(RequestError::NotReady(blocked.unwrap_or(reason)))

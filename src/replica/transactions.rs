@@ -15,35 +15,35 @@ use crate::forwarding::session::{Continuation, ReplayRequest, SessionOperation, 
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
-use consensus::Consensus;
-use mutants::Bug;
-use runtime::active_requests;
-use runtime::client::Client;
-use runtime::config::DatabaseConfig;
-use runtime::disk_health::DiskHealth;
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::requests::{LeaderError, RequestError};
-use runtime::session::{TransactionHandle, TransactionId};
-use runtime::timers::Timer;
-use sql::{
+use wallaby_consensus::Consensus;
+use wallaby_mutants::Bug;
+use wallaby_runtime::active_requests;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::disk_health::DiskHealth;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::session::{TransactionHandle, TransactionId};
+use wallaby_runtime::timers::Timer;
+use wallaby_sql::{
     ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment, StepError, Stop,
 };
-use store::applied_state::AppliedStateTracker;
-use store::hold_timer::HoldTimer;
-use store::in_flight::InFlight;
-use store::open::Store;
-use store::reply_cache::{CacheLookup, ReplyCache};
-use store::transaction::{
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::hold_timer::HoldTimer;
+use wallaby_store::in_flight::InFlight;
+use wallaby_store::open::Store;
+use wallaby_store::reply_cache::{CacheLookup, ReplyCache};
+use wallaby_store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, ended_earlier, expired,
     lost,
 };
-use store::transactions::Transactions;
-use store::watches::Watches;
-use store::write::WriteQueue;
-use store::write::batch::{Begin, LockRequest};
-use store::writer_thread::{Job, WriterHandle};
-use wal::Position;
+use wallaby_store::transactions::Transactions;
+use wallaby_store::watches::Watches;
+use wallaby_store::write::WriteQueue;
+use wallaby_store::write::batch::{Begin, LockRequest};
+use wallaby_store::writer_thread::{Job, WriterHandle};
+use wallaby_wal::Position;
 
 /// The connection that the next segment of a transaction goes to.
 enum Target {
@@ -420,7 +420,9 @@ impl TransactionService {
             }
         };
         let lookup = |key| match self.reply_cache.lookup(key) {
-            CacheLookup::Hit(reply, _) if !mutants::is(Bug::CommitRetryNotResolved) => Some(reply),
+            CacheLookup::Hit(reply, _) if !wallaby_mutants::is(Bug::CommitRetryNotResolved) => {
+                Some(reply)
+            }
             _ => None,
         };
         let decision = lookup(handle.id.commit_key());

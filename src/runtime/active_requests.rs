@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Credentials;
 use crate::idempotency_key::IdempotencyKey;
-use sql::CancelToken;
+use wallaby_sql::CancelToken;
 
 tokio::task_local! {
     /// The request that the current task serves.

@@ -9,7 +9,7 @@ use crate::client::{Client, Login};
 use crate::events::{EventKind, Events};
 use crate::logins::{LoginError, Logins};
 use crate::memory::MemoryLimit;
-use sql::Access;
+use wallaby_sql::Access;
 
 /// The credential store of a node, with its logins, audit log and events, applied to one database.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use tokio::task::JoinHandle;
 
 use crate::requests::RequestError;
 use crate::tasks::TaskGuard;
-use pages::Tenant;
-use sql::CancelToken;
+use wallaby_pages::Tenant;
+use wallaby_sql::CancelToken;
 
 /// Runs disk I/O or a long computation on the blocking thread pool and returns its result. A panic
 /// in `work` propagates to the caller.
@@ -40,7 +40,8 @@ fn spawn_boxed(work: Box<dyn FnOnce() -> AnyOutput + Send>) -> JoinHandle<AnyOut
     })
 }
 
-/// Like [`blocking`], for work whose cost a client controls; see [`sql::watchdog::isolate`].
+/// Like [`blocking`], for work whose cost a client controls; see
+/// [`wallaby_sql::watchdog::isolate`].
 ///
 /// # Errors
 ///
@@ -51,7 +52,8 @@ pub async fn isolated<T: Send + 'static>(
     what: &'static str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, RequestError> {
-    let done = blocking(move || sql::watchdog::isolate(&tenant, &cancel_token, what, work)).await;
+    let done =
+        blocking(move || wallaby_sql::watchdog::isolate(&tenant, &cancel_token, what, work)).await;
     done.map_err(|error| RequestError::Busy(error.to_string()))
 }
 

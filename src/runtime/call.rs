@@ -16,7 +16,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::blocking::blocking;
 use crate::message::{self, DecodeError};
-use transport::{FrameReader, FrameWriter, Peer, Priority, ProtocolVersion, TransportError};
+use wallaby_transport::{
+    FrameReader, FrameWriter, Peer, Priority, ProtocolVersion, TransportError,
+};
 
 /// Identifies the type of a request on the wire. New kinds go last.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq)]
@@ -131,7 +133,7 @@ macro_rules! request {
     ($kind:ident, $priority:ident, $request:ty $(=> $response:ty)?) => {
         impl $crate::call::Request for $request {
             const KIND: $crate::call::Kind = $crate::call::Kind::$kind;
-            const PRIORITY: transport::Priority = transport::Priority::$priority;
+            const PRIORITY: wallaby_transport::Priority = wallaby_transport::Priority::$priority;
         }
         $(impl $crate::call::Call for $request {
             type Response = $response;

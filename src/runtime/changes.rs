@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use sql::Change;
-use wal::{ClusterId, CommitTime, DatabaseHash};
+use wallaby_sql::Change;
+use wallaby_wal::{ClusterId, CommitTime, DatabaseHash};
 
 use crate::auth::Credentials;
 use crate::requests::RequestError;

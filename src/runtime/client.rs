@@ -9,7 +9,7 @@ use crate::auth::{Credentials, Permission, SessionOptions, UserDatabases, addres
 use crate::authorizer::Authorizer;
 use crate::events::EventKind;
 use crate::logins::LoginError;
-use sql::CancelToken;
+use wallaby_sql::CancelToken;
 
 tokio::task_local! {
     static CURRENT: Client;

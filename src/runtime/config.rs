@@ -11,9 +11,9 @@ use crate::error::Error;
 use crate::health_report::BackupSettings;
 use crate::memory::MemoryLimit;
 use crate::session::TransactionLimits;
-use raft_log::log::{Files, LogOptions};
-use sql::{Extensions, Limits};
-use wal::PageSize;
+use wallaby_raft_log::log::{Files, LogOptions};
+use wallaby_sql::{Extensions, Limits};
+use wallaby_wal::PageSize;
 
 /// The name and the addresses under which a node is a member of the Raft groups of its databases.
 #[derive(Clone, Debug)]

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::requests::RequestError;
-use pages::{DiskCalls, DiskTarget};
+use wallaby_pages::{DiskCalls, DiskTarget};
 
 /// The state of the disk, as one database sees it. `store::disk_watch` keeps it current.
 #[derive(Default)]

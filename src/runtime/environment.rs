@@ -8,7 +8,7 @@ use crate::config::DatabaseConfig;
 use crate::counters::{Counters, NodeCounter};
 use crate::health::Health;
 use crate::tasks::Tasks;
-use transport::Endpoint;
+use wallaby_transport::Endpoint;
 
 /// The configuration and the services for one opening of a database. Parts take it when they start.
 /// Each keeps the handles that its type uses, so that the type's fields show its dependencies.

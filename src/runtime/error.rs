@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use raft_log::log::LogError;
-use transport::TransportError;
+use wallaby_raft_log::log::LogError;
+use wallaby_transport::TransportError;
 
 /// A failure of the node itself. Failed requests return [`crate::requests::RequestError`] instead.
 #[derive(Debug, thiserror::Error)]
@@ -44,10 +44,10 @@ pub enum Error {
     Raft(String),
     /// A SQLite connection could not be set up.
     #[error(transparent)]
-    Setup(#[from] sql::SetupError),
+    Setup(#[from] wallaby_sql::SetupError),
     /// The database could not be opened or has failed.
     #[error(transparent)]
-    Sqlite(#[from] pages::Error),
+    Sqlite(#[from] wallaby_pages::Error),
     /// The network could not be set up.
     #[error(transparent)]
     Transport(#[from] TransportError),

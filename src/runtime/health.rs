@@ -15,7 +15,7 @@ use crate::incidents::Incidents;
 use crate::outcomes::Outcomes;
 use crate::reported::Reported;
 use crate::timers::Timers;
-use pages::Tenant;
+use wallaby_pages::Tenant;
 
 /// The service state of a slot or of one opening of its replica. Everything except the failure
 /// belongs to the slot.

@@ -10,7 +10,7 @@ use crate::active_requests::SlowWrite;
 use crate::checks::{Check, Effect, Problem, Severity, Topic};
 use crate::mounts::MountsStatus;
 use crate::promises::{Judgement, Promise, Promises, Verdict};
-use transport::GroupId;
+use wallaby_transport::GroupId;
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]

@@ -7,7 +7,7 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::checks::Problem;
-use pages::DiskCalls;
+use wallaby_pages::DiskCalls;
 
 /// What a host observes about its threads. It affects the health of each of its databases.
 #[derive(Default)]
@@ -66,7 +66,7 @@ impl HostHealth {
     }
 
     /// The calls to the disk that have not returned.
-    pub fn pending_calls(&self) -> Vec<pages::PendingCall> {
+    pub fn pending_calls(&self) -> Vec<wallaby_pages::PendingCall> {
         self.disk_calls.pending()
     }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::auth::Credentials;
-use mount_protocol::MountId;
+use wallaby_mount_protocol::MountId;
 
 /// Identifies a write, so that a retry receives the cached reply instead of executing again.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]

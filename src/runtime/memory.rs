@@ -14,8 +14,8 @@
 //! | connections, request bodies, responses and feeds | `http/server`, by user |
 //! | queued writes, and the other fields of `Budgets` | a `Share` of `pool.rs`, or turns |
 
-use pages::SpillUsage;
-use raft_log::log::INDEX_ENTRY_BYTES;
+use wallaby_pages::SpillUsage;
+use wallaby_raft_log::log::INDEX_ENTRY_BYTES;
 
 use crate::config::ENTRY_BYTES_MAX;
 
@@ -274,8 +274,8 @@ impl MemoryUsage {
     #[must_use]
     pub fn now() -> Self {
         Self {
-            resident_bytes: platform::resident_bytes(),
-            sqlite_bytes: pages::heap_bytes(),
+            resident_bytes: wallaby_platform::resident_bytes(),
+            sqlite_bytes: wallaby_pages::heap_bytes(),
             spill: SpillUsage::now(),
         }
     }

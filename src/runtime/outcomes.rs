@@ -12,7 +12,7 @@ use crate::active_requests::{self, Execution};
 use crate::counted;
 use crate::counters::{Count, Counters};
 use crate::requests::{RequestError, SqlResponse, WriteSummary};
-use sql::{ErrorCode, StepError};
+use wallaby_sql::{ErrorCode, StepError};
 
 counted! {
     /// The outcomes of requests.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Credentials;
 use crate::idempotency_key::IdempotencyKey;
-use sql::{Program, Reply, StepError};
+use wallaby_sql::{Program, Reply, StepError};
 
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]

@@ -9,7 +9,7 @@ use crate::active_requests::RequestInfo;
 use crate::auth::Credentials;
 use crate::idempotency_key::IdempotencyKey;
 use crate::message;
-use sql::{ErrorCode, History, Segment, SessionState, Step};
+use wallaby_sql::{ErrorCode, History, Segment, SessionState, Step};
 
 /// The state of one client connection between two requests.
 ///

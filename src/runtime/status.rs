@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde::{Deserialize, Serialize};
 
 use crate::counters::Count;
-use sql::ReadersLoad;
+use wallaby_sql::ReadersLoad;
 
 /// A member's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

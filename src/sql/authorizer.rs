@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::{HeapAccount, Tenant};
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, ffi};
+use wallaby_pages::{HeapAccount, Tenant};
 
 use super::action::Action;
 use super::cancellation::CancelToken;

@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use pages::HeapCharge;
 use parking_lot::Mutex;
 use regex_automata::hybrid::dfa::DFA;
 use regex_automata::nfa::thompson::{self, NFA, WhichCaptures, pikevm::PikeVM};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::HeapCharge;
 
 use crate::failure::Failure;
 use crate::raw::{TableFunction, TableRows};

@@ -3,15 +3,15 @@
 use std::ffi::CStr;
 use std::sync::Arc;
 
-use mutants::Bug;
 use rusqlite::{Connection, ffi};
+use wallaby_mutants::Bug;
 
 use super::authorizer::{Guard, Mode};
 use super::failure::Failure;
 use super::raw::Prepared;
 use super::schema::strings;
 use super::schema_log::SchemaLog;
-use pages::HeapLimitExemption;
+use wallaby_pages::HeapLimitExemption;
 
 /// Prepared transaction control statements. SQLite recompiles them after some schema changes and
 /// then calls the authorizer, so each execution switches to [`Mode::Server`].
@@ -84,7 +84,7 @@ impl Control {
 
     /// Makes the next statement load the schema, and reopen the virtual tables.
     pub(crate) fn discard_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
-        if mutants::is(Bug::UncommittedSchemaKept) {
+        if wallaby_mutants::is(Bug::UncommittedSchemaKept) {
             return Ok(());
         }
         let _exempt = HeapLimitExemption::new();

@@ -6,8 +6,8 @@
 use std::io;
 use std::sync::Arc;
 
-use pages::SpillFile;
 use serde::{Deserialize, Serialize};
+use wallaby_pages::SpillFile;
 
 use super::packed_rows::{PackedRows, SpilledBlocks};
 use super::session::step::{ErrorCode, StepError, StepOutcome};

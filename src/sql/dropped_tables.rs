@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use pages::PageCheck;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::PageCheck;
 
 use super::failure::Failure;
 use super::orphans::{KeyHash, Orphans};
@@ -173,7 +173,7 @@ fn uncommitted(
     let Some(path) = connection.path().filter(|_| !found.0.is_empty()) else {
         return Ok(found);
     };
-    pages::wait_for_pending_commits(connection);
+    wallaby_pages::wait_for_pending_commits(connection);
     let committed = read_only::connect(Path::new(path), page_check)?;
     let old_tables = table_names(&committed)?;
     // A table with a new name may have been renamed from any other.

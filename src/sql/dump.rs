@@ -17,7 +17,7 @@ use super::private::{self, Origin};
 use super::raw::Prepared;
 use super::tokens::{Token, Tokens};
 use literal::{Quoted, literal};
-use pages::{DatabaseImage, Error};
+use wallaby_pages::{DatabaseImage, Error};
 
 pub(super) use export::{Sink, export};
 pub(super) use object::Object;
@@ -114,7 +114,7 @@ fn open_either(
     let Some(image) = image else {
         return open(path, extensions);
     };
-    let connection = pages::open_image(path, image)?;
+    let connection = wallaby_pages::open_image(path, image)?;
     private::configure(connection, Origin::Copied, extensions, TIMEOUT)
 }
 

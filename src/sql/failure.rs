@@ -2,8 +2,8 @@
 
 use std::ffi::c_int;
 
-use pages::FullReason;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::FullReason;
 
 use super::denial::Denial;
 
@@ -52,7 +52,7 @@ impl Failure {
 impl From<rusqlite::Error> for Failure {
     fn from(error: rusqlite::Error) -> Self {
         // The error may stand for a panic in one of SQLite's callbacks.
-        pages::resume_callback_panic();
+        wallaby_pages::resume_callback_panic();
         match error {
             rusqlite::Error::SqliteFailure(error, Some(message)) => {
                 Self::new(error.extended_code, message)
@@ -78,14 +78,17 @@ impl From<Failure> for rusqlite::Error {
 pub(crate) fn explain_full(connection: &Connection, failure: Failure) -> Failure {
     let is_full = failure.code == ffi::SQLITE_FULL;
     match is_full
-        .then(|| pages::take_full_reason(connection))
+        .then(|| wallaby_pages::take_full_reason(connection))
         .flatten()
     {
         Some(reason @ (FullReason::TooLarge { .. } | FullReason::SizeLimit { .. })) => {
             Failure::new(failure.code, reason.to_string())
         }
         Some(reason) => Failure::new(NO_SPACE, reason.to_string()),
-        None => match is_full.then(pages::take_temporary_file_error).flatten() {
+        None => match is_full
+            .then(wallaby_pages::take_temporary_file_error)
+            .flatten()
+        {
             Some(error) => Failure::new(failure.code, error.to_string()),
             None => failure,
         },

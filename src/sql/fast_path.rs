@@ -106,7 +106,7 @@ impl FastPath {
         let _running = Running(self);
         let result = read(&mut reader, version, TIME_SLICE);
         connections.put_back(reader);
-        pages::resume_callback_panic();
+        wallaby_pages::resume_callback_panic();
         if result.is_none() {
             self.state.lock().known.remove(&key);
         }

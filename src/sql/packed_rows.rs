@@ -12,10 +12,10 @@ use std::{fmt, io, iter, mem};
 use bincode::config::standard;
 use bincode::error::EncodeError;
 use bincode::{BorrowDecode, Encode};
-use pages::SpillFile;
 use serde::de::{SeqAccess, Visitor};
 use serde::ser::{self, SerializeSeq as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use wallaby_pages::SpillFile;
 
 use super::values::Value;
 

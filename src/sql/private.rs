@@ -16,7 +16,7 @@ use super::extensions::Extensions;
 use super::limits::Limits;
 use super::patterns::VALUE_BYTES_MAX;
 use super::{builtins, functions, watchdog};
-use pages::Error;
+use wallaby_pages::Error;
 
 /// The approximate number of VDBE instructions between calls of the progress handler.
 const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;

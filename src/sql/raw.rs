@@ -18,8 +18,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::ptr::{self, NonNull};
 
-use pages::{catch_callback_panic, resume_callback_panic};
 use rusqlite::{Connection, ffi};
+use wallaby_pages::{catch_callback_panic, resume_callback_panic};
 
 use super::functions::Delegate;
 use super::packed_rows::ValueRef;

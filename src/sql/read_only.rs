@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use pages::PageCheck;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, ffi};
+use wallaby_pages::PageCheck;
 
 use super::failure::Failure;
 
@@ -20,8 +20,8 @@ pub(crate) fn connect(
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = match page_check {
         Some(page_check) => {
-            let connection = Connection::open_with_flags_and_vfs(path, flags, pages::VFS)?;
-            pages::enable_verification(&connection, page_check)
+            let connection = Connection::open_with_flags_and_vfs(path, flags, wallaby_pages::VFS)?;
+            wallaby_pages::enable_verification(&connection, page_check)
                 .map_err(|error| Failure::new(ffi::SQLITE_ERROR, error.to_string()))?;
             connection
         }

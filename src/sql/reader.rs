@@ -22,7 +22,7 @@ use super::statement::{Executor, inspection};
 use super::values::{Reply, RequestKind};
 use super::watchdog::ThreadRole;
 use super::writer::{SetupError, reject_request, run_texts, set_up};
-use pages::{CorruptPage, HeapAccount, PageCheck};
+use wallaby_pages::{CorruptPage, HeapAccount, PageCheck};
 
 /// A connection and its executor. The executor is declared first so that its prepared statements
 /// are dropped before the connection.
@@ -90,7 +90,7 @@ impl Reader {
         let executor = &mut self.executor;
         let connection = &self.connection;
         executor.set_cancel_token(Some(cancel_token));
-        let _ = pages::take_corruption(connection);
+        let _ = wallaby_pages::take_corruption(connection);
         executor.preempt_at(time_slice.map(|time| Instant::now() + time));
         let reply = match program {
             Program::Session(segment) => {
@@ -100,10 +100,10 @@ impl Reader {
             }
             Program::Rqlite(request) => self.run(request),
         };
-        pages::resume_callback_panic();
+        wallaby_pages::resume_callback_panic();
         let was_preempted = self.executor.preempt_at(None);
         self.executor.set_cancel_token(None);
-        if let Some(page) = pages::take_corruption(&self.connection) {
+        if let Some(page) = wallaby_pages::take_corruption(&self.connection) {
             return Err(page);
         }
         if let Some(failure) = self.executor.time_limit_failure() {

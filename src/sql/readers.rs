@@ -29,12 +29,12 @@ use super::secure_delete::SecureDelete;
 use super::statistics::Statistics;
 use super::writer::SetupError;
 pub(crate) use connections::Connections;
-use pages::{PageCheck, Tenant};
 use queue::{Job, LaneId, Work};
 pub use read::{HeldReader, ReadResult};
 use snapshots::HeldSnapshots;
 pub use snapshots::WalBlockers;
 pub use threads::ReaderThreads;
+use wallaby_pages::{PageCheck, Tenant};
 
 /// The configuration of one database's readers.
 #[derive(Clone, Debug)]

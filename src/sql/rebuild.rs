@@ -24,7 +24,7 @@ use super::validate::ValidationError;
 use super::values::Parameter;
 use super::vector::index::VectorIndex;
 use super::violations::Violations;
-use pages::Error;
+use wallaby_pages::Error;
 
 /// Builds a database of at most `bytes_max` in a new file by running a script, like `sqlite3 into <
 /// script`. This is used for dumps that replace the database, and for dumps that write the schema

@@ -39,7 +39,7 @@ pub(crate) struct Applied(());
 impl Inputs {
     /// Applies the inputs to the SQL on this thread.
     pub(crate) fn apply(self) -> Applied {
-        pages::fix_time(Some(self.time_us / 1000));
+        wallaby_pages::fix_time(Some(self.time_us / 1000));
         CURRENT.set(Some((self, 0)));
         Applied(())
     }
@@ -47,7 +47,7 @@ impl Inputs {
 
 impl Drop for Applied {
     fn drop(&mut self) {
-        pages::fix_time(None);
+        wallaby_pages::fix_time(None);
         CURRENT.set(None);
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use pages::SpillFile;
+use wallaby_pages::SpillFile;
 
 use super::failure::{Failure, RESULT_TOO_LARGE};
 use super::limits::Limits;

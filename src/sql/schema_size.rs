@@ -27,7 +27,7 @@ impl From<SchemaTooLarge> for Failure {
 /// The largest parsed schema that a statement or a load may leave, in bytes.
 #[must_use]
 pub fn schema_bytes_max() -> u64 {
-    pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / SCHEMAS_PER_HEAP)
+    wallaby_pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / SCHEMAS_PER_HEAP)
 }
 
 /// Fails if the schema of `connection` is too large.

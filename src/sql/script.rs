@@ -19,7 +19,7 @@ use super::statement::{QUOTES_HINT, SQLITE_QUOTES_HINT};
 use super::tokens::{self, Keyword, Tokens};
 use super::validate::ValidationError;
 use super::values::Statement;
-use pages::Error;
+use wallaby_pages::Error;
 
 const UNTERMINATED: &str = "the SQL ends inside a transaction (BEGIN without COMMIT), so the file \
      is probably truncated; nothing was loaded";

@@ -6,7 +6,7 @@ use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Take};
 use std::path::Path;
 
 use super::tokens::{SemicolonScanner, Token, Tokens, is_blank};
-use pages::{HeapCharge, Tenant};
+use wallaby_pages::{HeapCharge, Tenant};
 
 const PIECE_BYTES: u64 = 256 << 10;
 
@@ -14,7 +14,8 @@ const PIECE_BYTES: u64 = 256 << 10;
 /// lets a client store.
 fn statement_bytes_max() -> u64 {
     const BYTES_MAX: u64 = 256 << 20;
-    pages::heap_bytes_max().map_or(BYTES_MAX, |heap_bytes| BYTES_MAX.min(heap_bytes / 8 * 5))
+    wallaby_pages::heap_bytes_max()
+        .map_or(BYTES_MAX, |heap_bytes| BYTES_MAX.min(heap_bytes / 8 * 5))
 }
 
 /// A reader of the statements in a file.

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::PageCheck;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::PageCheck;
 
 pub(crate) use self::atomicity::MayAbort;
 use self::protection::ProtectionUpdater;

@@ -1,8 +1,8 @@
 //! SQLite's temporary storage: temporary tables, sorts, and the copy that VACUUM makes.
 //!
-//! The connections that serve clients use [`pages::SpillFile`] for it. The files of all other
-//! connections are kept next to the database too, because the system's temporary directory may be
-//! smaller or writable by other users.
+//! The connections that serve clients use [`wallaby_pages::SpillFile`] for it. The files of all
+//! other connections are kept next to the database too, because the system's temporary directory
+//! may be smaller or writable by other users.
 //!
 //! Temporary objects end with their request or transaction, whereas a client may expect them to
 //! last as long as its connection. [`check_discard`] finds the cases in which that client would get

@@ -5,7 +5,7 @@ use rusqlite::{Connection, ffi};
 use super::failure::Failure;
 use super::pragmas;
 use super::schema::strings;
-use pages::FullReason;
+use wallaby_pages::FullReason;
 
 /// Fails if the pragma `sql` would have turned `auto_vacuum` on in a new file, but has not here.
 pub(crate) fn check_auto_vacuum(connection: &Connection, sql: &str) -> Result<(), Failure> {
@@ -32,7 +32,7 @@ pub(crate) fn check_fits(connection: &Connection) -> Result<(), Failure> {
         count("PRAGMA main.page_count")?.saturating_sub(count("PRAGMA main.freelist_count")?);
     // SQLite keeps its pages at least a third full. A full disk is where VACUUM is needed most, so
     // only what cannot fit even then is rejected.
-    let cause = match pages::check_transaction(connection, used, used / 3) {
+    let cause = match wallaby_pages::check_transaction(connection, used, used / 3) {
         Ok(()) => return Ok(()),
         Err(FullReason::TooLarge { bytes_max }) => {
             format!("exceeds the {bytes_max} bytes of -max-transaction-bytes")

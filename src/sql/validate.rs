@@ -33,7 +33,7 @@ use super::schema_size::{self, SchemaTooLarge};
 use super::shadow_dependents;
 use super::violations::ForeignKeyError;
 use super::wide_calls;
-use pages::Error;
+use wallaby_pages::Error;
 
 /// The first 16 bytes of every SQLite database.
 pub const MAGIC: &[u8; 16] = b"SQLite format 3\0";

@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use pages::{DiskCalls, HeapAccount, Tenant};
 use parking_lot::Mutex;
+use wallaby_pages::{DiskCalls, HeapAccount, Tenant};
 
 use super::cancellation::CancelToken;
 use super::splitter::split_statements;
@@ -54,7 +54,7 @@ pub struct Runaway {
 #[derive(Debug)]
 struct Execution {
     role: ThreadRole,
-    thread: platform::Thread,
+    thread: wallaby_platform::Thread,
     tenant: Tenant,
     heap: Arc<HeapAccount>,
     cancel_token: CancelToken,
@@ -88,7 +88,7 @@ impl Watch {
     ) -> Self {
         let execution = Arc::new(Execution {
             role,
-            thread: platform::Thread::current(),
+            thread: wallaby_platform::Thread::current(),
             tenant: tenant.clone(),
             heap: Arc::clone(heap),
             cancel_token: cancel_token.clone(),
@@ -247,7 +247,7 @@ pub fn is_thread_deprioritized() -> bool {
 
 pub(crate) fn deprioritize_thread() {
     if !IS_DEPRIORITIZED.replace(true) {
-        platform::deprioritize_thread();
+        wallaby_platform::deprioritize_thread();
     }
 }
 

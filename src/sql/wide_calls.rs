@@ -3,8 +3,8 @@
 
 use std::sync::atomic::Ordering;
 
-use pages::Tenant;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::Tenant;
 
 use super::authorizer::Guard;
 use super::denial::Denial;

@@ -28,9 +28,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pages::PageCheck;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::PageCheck;
 
 use super::authorizer::{Guard, Mode};
 use super::builtins;
@@ -248,7 +248,7 @@ impl Writer {
         if options.extensions.names().is_empty() && !options.limits.is_heap_shared {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
-        let (mut executor, pragmas) = pages::with_any_schema(connection, || {
+        let (mut executor, pragmas) = wallaby_pages::with_any_schema(connection, || {
             // FULL makes SQLite call xSync at every commit, where the commit is proposed.
             connection.execute_batch("PRAGMA synchronous=FULL")?;
             if options.limits.is_heap_shared {
@@ -256,7 +256,7 @@ impl Writer {
                 connection.execute_batch(&format!("PRAGMA cache_size=-{cache_kib}"))?;
             }
             let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
-            executor.map(|executor| (executor, pages::pragmas(connection)))
+            executor.map(|executor| (executor, wallaby_pages::pragmas(connection)))
         })?;
         if options.limits.is_heap_shared {
             // The schema was parsed before the account existed, and a follower never needs it.

@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::commit_clock::CommitClock;
-use raft_log::StoredMembership;
-use wal::{Fence, Position};
+use wallaby_raft_log::StoredMembership;
+use wallaby_wal::{Fence, Position};
 
 /// The applied positions that other tasks can wait for.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

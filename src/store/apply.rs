@@ -39,21 +39,21 @@ use crate::settings::SettingsStore;
 use crate::stages::{Stage, Stages};
 use crate::watches::DurableCheckpoint;
 use crate::writer_thread::{Job, WriterHandle};
-use mutants::{self, Bug};
-use pages::Publisher;
-use raft_log::log::Log;
-use raft_log::{
+use wallaby_mutants::Bug;
+use wallaby_pages::Publisher;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
     position_of,
 };
-use runtime::authorizer::Authorizer;
-use runtime::blocking::blocking;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::events::EventKind;
-use runtime::health::Health;
-use wal::{Delta, FenceDecision, Position};
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::events::EventKind;
+use wallaby_runtime::health::Health;
+use wallaby_wal::{Delta, FenceDecision, Position};
 
 /// The snapshot handle that openraft passes to and from the state machine.
 pub enum SnapshotData {
@@ -273,7 +273,7 @@ impl StateMachine {
     async fn wait_published(&self, mut published: oneshot::Receiver<()>) {
         while timeout(PUBLISH_DELAY_MAX, &mut published).await.is_err() {
             if let Some(publisher) = self.publisher.get().cloned()
-                && !mutants::is(Bug::DecidedCommitWaits)
+                && !wallaby_mutants::is(Bug::DecidedCommitWaits)
             {
                 tokio::select! {
                     biased;
@@ -337,13 +337,13 @@ impl StateMachine {
             // because the check needs all earlier entries to be applied.
             Err(
                 error @ Error::Sqlite(
-                    pages::Error::HashMismatch { .. }
-                    | pages::Error::Delta(_)
-                    | pages::Error::InvalidChange { .. },
+                    wallaby_pages::Error::HashMismatch { .. }
+                    | wallaby_pages::Error::Delta(_)
+                    | wallaby_pages::Error::InvalidChange { .. },
                 ),
             ) => Err(self.unappliable(position, origin, &error).await),
             // Repair failed because the other nodes have already changed the page.
-            Err(error @ Error::Sqlite(pages::Error::CorruptPage(_))) => {
+            Err(error @ Error::Sqlite(wallaby_pages::Error::CorruptPage(_))) => {
                 let reason = "no node has a valid copy of the corrupt page";
                 Err(self
                     .schedule_rebuild(&format!("{reason}: injecting entry {position}: {error}")))
@@ -476,7 +476,7 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> CheckpointSnapshotBuilder {
         let mut recorded = self.recorded.clone();
-        if mutants::is(Bug::PurgedBeforeRecord) {
+        if wallaby_mutants::is(Bug::PurgedBeforeRecord) {
             let state = self.applied_state.state();
             let applied = state.fence.materialized().map(|applied| DurableCheckpoint {
                 applied,

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 
 use crate::snapshot::PageImage;
-use pages::SpooledBytes;
-use runtime::blocking::blocking_in_place;
-use wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
+use wallaby_pages::SpooledBytes;
+use wallaby_runtime::blocking::blocking_in_place;
+use wallaby_wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
 
 /// The chunks received so far, in order.
 pub struct StagedChunks {
@@ -88,7 +88,7 @@ impl StagedChunks {
     }
 
     /// Iterates over the chunks in order, reading spooled ones back one at a time.
-    pub fn chunks(&self) -> impl Iterator<Item = Result<Delta, pages::Error>> + '_ {
+    pub fn chunks(&self) -> impl Iterator<Item = Result<Delta, wallaby_pages::Error>> + '_ {
         self.chunks.iter().map(|location| match location {
             ChunkLocation::Memory(delta) => Ok(delta.clone()),
             ChunkLocation::Spool { offset, bytes } => {
@@ -118,7 +118,7 @@ impl Drop for StagedChunks {
 pub(crate) fn first_hash(
     earlier: Option<&StagedChunks>,
     last: &Delta,
-) -> Result<DatabaseHash, pages::Error> {
+) -> Result<DatabaseHash, wallaby_pages::Error> {
     match earlier.and_then(|chunks| chunks.chunks().next()) {
         Some(first) => Ok(first?.header().hash_before),
         None => Ok(last.header().hash_before),
@@ -132,8 +132,8 @@ pub(crate) fn first_hash(
 pub(crate) fn all_pages<'a>(
     earlier: Option<&'a StagedChunks>,
     last: &'a Delta,
-    old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
-) -> Result<AllPages<'a>, pages::Error> {
+    old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), wallaby_pages::Error>,
+) -> Result<AllPages<'a>, wallaby_pages::Error> {
     if last.header().chunk == Chunk::WHOLE {
         let pages: Result<Vec<_>, _> = last.pages(old).collect();
         let mut pages = pages?;
@@ -159,7 +159,7 @@ pub(crate) fn all_pages<'a>(
 fn pages_of(
     chunk: &Delta,
     mut patched: Option<&mut PatchedPages<'_>>,
-) -> Vec<Result<PageImage<'static>, pages::Error>> {
+) -> Vec<Result<PageImage<'static>, wallaby_pages::Error>> {
     let mut full = chunk.full_pages().map(owned);
     let page_bytes = chunk.header().page_size.len();
     let pages = chunk.page_numbers().zip(patch_flags(chunk));
@@ -184,7 +184,7 @@ fn patch_flags(chunk: &Delta) -> impl Iterator<Item = bool> + '_ {
 pub(crate) fn base_pages(
     earlier: Option<&StagedChunks>,
     last: &Delta,
-) -> Result<Vec<PageNumber>, pages::Error> {
+) -> Result<Vec<PageNumber>, wallaby_pages::Error> {
     let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
     let mut bases = Vec::new();
     for chunk in earlier.chain([Ok(last.clone())]) {
@@ -214,9 +214,9 @@ struct PatchedPages<'a> {
 impl<'a> PatchedPages<'a> {
     fn create(
         dir: &'a Path,
-        chunks: impl Iterator<Item = Result<Delta, pages::Error>>,
-        mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), pages::Error>,
-    ) -> Result<Self, pages::Error> {
+        chunks: impl Iterator<Item = Result<Delta, wallaby_pages::Error>>,
+        mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), wallaby_pages::Error>,
+    ) -> Result<Self, wallaby_pages::Error> {
         let mut spool = SpooledBytes::new(dir.join(SPOOL_NAME), BUFFER_BYTES);
         for chunk in chunks {
             let chunk = chunk?;
@@ -237,7 +237,7 @@ impl<'a> PatchedPages<'a> {
         })
     }
 
-    fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, pages::Error> {
+    fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, wallaby_pages::Error> {
         let mut image = vec![0; page_bytes];
         let read = self.spool.read_at(&mut image, self.offset);
         self.offset += page_bytes as u64;
@@ -245,8 +245,8 @@ impl<'a> PatchedPages<'a> {
     }
 }
 
-fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> pages::Error {
-    move |source| pages::Error::Io {
+fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> wallaby_pages::Error {
+    move |source| wallaby_pages::Error::Io {
         what,
         file: dir.join(SPOOL_NAME),
         source,
@@ -254,10 +254,12 @@ fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> page
 }
 
 /// See [`all_pages`].
-type AllPages<'a> = Box<dyn Iterator<Item = Result<PageImage<'a>, pages::Error>> + 'a>;
+type AllPages<'a> = Box<dyn Iterator<Item = Result<PageImage<'a>, wallaby_pages::Error>> + 'a>;
 
 /// Copies a page so that it can outlive its chunk.
-fn owned(page: Result<PageImage<'_>, DeltaError>) -> Result<PageImage<'static>, pages::Error> {
+fn owned(
+    page: Result<PageImage<'_>, DeltaError>,
+) -> Result<PageImage<'static>, wallaby_pages::Error> {
     let (number, image) = page?;
     Ok((number, Cow::Owned(image.into_owned())))
 }

@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::UNIX_EPOCH;
 
-use wal::CommitTime;
+use wallaby_wal::CommitTime;
 
 /// The timestamp of the last applied commit.
 #[derive(Debug, Default)]

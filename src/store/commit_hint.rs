@@ -15,11 +15,11 @@ use std::sync::Arc;
 use bytes::Buf as _;
 
 use crate::applied_state::AppliedStateTracker;
-use mutants::Bug;
-use pages::{DiskTarget, disk_call};
-use raft_log::log::Log;
-use raft_log::log_id_of;
-use wal::Position;
+use wallaby_mutants::Bug;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::log_id_of;
+use wallaby_wal::Position;
 
 /// Keeps the file current.
 pub(crate) struct CommitHint {
@@ -69,7 +69,7 @@ impl CommitHint {
 
 /// The index of the hinted commit, if the log has that entry. Blocks.
 pub(crate) fn index(dir: &Path, log: &Log) -> Option<u64> {
-    let commit = read(&dir.join(FILE)).filter(|_| !mutants::is(Bug::CommitHintIgnored))?;
+    let commit = read(&dir.join(FILE)).filter(|_| !wallaby_mutants::is(Bug::CommitHintIgnored))?;
     let entry = log
         .read_blocking(commit.index, commit.index, 1)
         .ok()?

@@ -11,10 +11,10 @@ use std::time::UNIX_EPOCH;
 
 use crate::identity::{self, Identity};
 use crate::{rebuild, reply_cache, settings};
-use pages::{CheckpointRecord, StartLock};
-use runtime::config::{DatabaseConfig, NodeConfig, check};
-use runtime::error::Error;
-use wal::ClusterId;
+use wallaby_pages::{CheckpointRecord, StartLock};
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig, check};
+use wallaby_runtime::error::Error;
+use wallaby_wal::ClusterId;
 
 /// Creates the data directory if necessary and writes this node's identity into it.
 ///

@@ -14,8 +14,8 @@ use rustix::fs::Access;
 use crate::data_dir::is_used;
 use crate::identity;
 use crate::scratch::Scratch;
-use pages::{DiskTarget, StartLock, disk_call};
-use runtime::error::Error;
+use wallaby_pages::{DiskTarget, StartLock, disk_call};
+use wallaby_runtime::error::Error;
 
 /// Remembers which files the directory has had.
 pub struct DirectoryProbe {
@@ -46,7 +46,7 @@ impl DirectoryProbe {
             // An idle node reads nothing else, so reads that hang would show only at a failover.
             let path = self.dir.join(identity::FILE);
             if let Ok(file) = File::open(&path) {
-                platform::evict_from_page_cache(&file);
+                wallaby_platform::evict_from_page_cache(&file);
                 file.read_at(&mut [0], 0)
                     .map_err(Error::io(format!("read {}", path.display())))?;
             }

@@ -22,18 +22,18 @@ use parking_lot::Mutex;
 
 use crate::purge_requests::PurgeRequests;
 use crate::reservation::{FreeSpace, Reservation, Reservations};
-use pages::{DiskTarget, StartLock, disk_call};
-use raft_log::Entry;
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::budgets::DiskClaims;
-use runtime::checks::Problem;
-use runtime::config::DatabaseConfig;
-use runtime::error::Error;
-use runtime::pool::Share;
-use runtime::sampled::Sampled;
-use runtime::timers::Timer;
-use wal::{PageCount, PageSize};
+use wallaby_pages::{DiskTarget, StartLock, disk_call};
+use wallaby_raft_log::Entry;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::budgets::DiskClaims;
+use wallaby_runtime::checks::Problem;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::pool::Share;
+use wallaby_runtime::sampled::Sampled;
+use wallaby_runtime::timers::Timer;
+use wallaby_wal::{PageCount, PageSize};
 
 /// The state of this node's data and log disks.
 #[derive(Debug)]
@@ -153,7 +153,7 @@ impl DiskSpace {
         let is_separate = disk(&log_dir).is_some_and(|log| Some(log) != disk(&data_dir));
         let probe = tempfile::tempfile_in(&data_dir);
         let space = Self {
-            cannot_punch_holes: probe.is_ok_and(|file| platform::cannot_punch_holes(&file)),
+            cannot_punch_holes: probe.is_ok_and(|file| wallaby_platform::cannot_punch_holes(&file)),
             log_dir: is_separate.then_some(log_dir),
             data_dir,
             advertised_bytes_max: options.transaction_bytes_max.saturating_mul(5),

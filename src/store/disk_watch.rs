@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pages::{DiskTarget, PendingCall};
-use runtime::checks::{Check, Problem};
-use runtime::config::DatabaseConfig;
-use runtime::disk_health::{DiskHealth, Verdict};
-use runtime::health::Health;
+use wallaby_pages::{DiskTarget, PendingCall};
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::disk_health::{DiskHealth, Verdict};
+use wallaby_runtime::health::Health;
 
 /// How long each pending call has been observed. Ages grow by one interval per observation and not
 /// with the clock, so that a process that was paused does not blame its disk.
@@ -155,7 +155,7 @@ const SYNC_BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pages::{DiskCalls, disk_call, disk_sync};
+    use wallaby_pages::{DiskCalls, disk_call, disk_sync};
 
     /// Observes the calling thread for `seconds`, and returns the last verdict.
     fn observe(calls: &DiskCalls, seconds: u32, between: fn()) -> (bool, Option<DiskTarget>) {

@@ -28,11 +28,11 @@ use crate::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use crate::split::{Split, row_units, units_per_chunk};
 use crate::stages::{Stage, Stages};
 use crate::watches::DatabaseStats;
-use mutants::{self, Bug};
-use pages::{self, Captured, CommitDecision, DatabaseSnapshot, Gate, PendingDecision, Wait};
-use runtime::health::Health;
-use sql::CancelToken;
-use wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
+use wallaby_mutants::Bug;
+use wallaby_pages::{Captured, CommitDecision, DatabaseSnapshot, Gate, PendingDecision, Wait};
+use wallaby_runtime::health::Health;
+use wallaby_sql::CancelToken;
+use wallaby_wal::{Chunk, ClusterId, DeltaHeader, Fence, PageCount, PageSize, Position};
 
 /// The combined outcome of the proposals of one batch.
 #[derive(Clone, Debug, Default)]
@@ -158,7 +158,7 @@ impl GateState {
     /// Lets the commit of the open batch return before it is decided, unless it `has_settings`.
     /// Later transactions read the settings from the committed record.
     pub(crate) fn allow_pending(&self, has_settings: bool) {
-        self.state.lock().may_pend = !has_settings || mutants::is(Bug::SettingsChangePends);
+        self.state.lock().may_pend = !has_settings || wallaby_mutants::is(Bug::SettingsChangePends);
     }
 
     /// Lets the open batch be cancelled until its first commit is proposed. SQLite commits a VACUUM
@@ -224,7 +224,7 @@ impl Gate for QuorumGate {
         pages: usize,
         page_count: PageCount,
         page_size: PageSize,
-    ) -> Result<(), pages::SpaceError> {
+    ) -> Result<(), wallaby_pages::SpaceError> {
         let required = Reservation::of(self.gate_state.units(pages, page_size), page_size);
         let database_bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
         let time = write_back_time(pages as u64 * u64::from(page_size.bytes()));
@@ -249,7 +249,7 @@ impl Gate for QuorumGate {
         let has_space = |ticket: &Ticket| ticket.leadership.has_ample_space(required);
         let state = gate_state.state.lock();
         state.may_pend
-            && (units <= units_max as u64 || mutants::is(Bug::LargeCommitPends))
+            && (units <= units_max as u64 || wallaby_mutants::is(Bug::LargeCommitPends))
             && state.ticket.as_ref().is_some_and(has_space)
     }
 
@@ -266,10 +266,12 @@ impl Gate for QuorumGate {
     fn next_decision(
         &mut self,
         wait: Wait,
-        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, pages::Error>,
+        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, wallaby_pages::Error>,
     ) -> Option<PendingDecision> {
         match self.gate_state.next_decision(wait, snapshot) {
-            Some(_) if mutants::is(Bug::RejectedPublished) => Some(PendingDecision::Release),
+            Some(_) if wallaby_mutants::is(Bug::RejectedPublished) => {
+                Some(PendingDecision::Release)
+            }
             decision => decision,
         }
     }
@@ -394,7 +396,7 @@ impl GateState {
     fn next_decision(
         &self,
         wait: Wait,
-        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, pages::Error>,
+        snapshot: &dyn Fn() -> Result<DatabaseSnapshot, wallaby_pages::Error>,
     ) -> Option<PendingDecision> {
         loop {
             match self.in_flight.next_event(wait)? {
@@ -478,7 +480,7 @@ impl GateState {
     /// Serves all queued snapshot requests with the currently published database state.
     pub(crate) fn serve_snapshot_requests(
         &self,
-        image: impl Fn() -> Result<DatabaseSnapshot, pages::Error>,
+        image: impl Fn() -> Result<DatabaseSnapshot, wallaby_pages::Error>,
     ) {
         let snapshot_requests = std::mem::take(&mut self.state.lock().snapshot_requests);
         for done in snapshot_requests {

@@ -30,9 +30,9 @@ use parking_lot::Mutex;
 
 use crate::members::MembershipView;
 use crate::rebuild;
-use raft_log::{TypeConfig, position_of};
-use runtime::health::Health;
-use wal::{DatabaseHash, DeltaHeader, Position};
+use wallaby_raft_log::{TypeConfig, position_of};
+use wallaby_runtime::health::Health;
+use wallaby_wal::{DatabaseHash, DeltaHeader, Position};
 
 /// The database hash after recent data entries, keyed by log index.
 #[derive(Default)]

@@ -25,13 +25,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::Buf as _;
 
-use mutants::{self, Bug};
-use pages::{Directory, DiskTarget, disk_sync};
-use raft_log::{Member, Role};
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::error::{Error, REBUILD};
-use transport::GroupId;
-use wal::{ClusterId, ClusterVersion};
+use wallaby_mutants::Bug;
+use wallaby_pages::{Directory, DiskTarget, disk_sync};
+use wallaby_raft_log::{Member, Role};
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_transport::GroupId;
+use wallaby_wal::{ClusterId, ClusterVersion};
 
 /// The durable identity of a node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -83,8 +83,8 @@ impl Identity {
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let identity = Self {
-                    raft_id: if mutants::is(Bug::RaftIdReused)
-                        || mutants::is(Bug::MissingReplicaRecreated)
+                    raft_id: if wallaby_mutants::is(Bug::RaftIdReused)
+                        || wallaby_mutants::is(Bug::MissingReplicaRecreated)
                     {
                         u64::from(crc32fast::hash(name.unwrap_or(fallback).as_bytes())) + 1
                     } else {

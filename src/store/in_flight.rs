@@ -22,11 +22,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::promise::{Discard, Promise, ProposalOutcome};
-use mutants::Bug;
-use pages::{PendingDecision, Wait};
-use raft_log::LeaderId;
-use runtime::counters::{Counters, NodeCounter};
-use wal::{DeltaHeader, Position};
+use wallaby_mutants::Bug;
+use wallaby_pages::{PendingDecision, Wait};
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_wal::{DeltaHeader, Position};
 
 /// How far a chunked proposal has come.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -184,7 +184,7 @@ impl InFlight {
         let outcome = ProposalOutcome::Discard(why());
         for entry in state.entries.range_mut(first..) {
             entry.outcome.get_or_insert_with(|| outcome.clone());
-            if mutants::is(Bug::SuccessorsKept) {
+            if wallaby_mutants::is(Bug::SuccessorsKept) {
                 break;
             }
         }
@@ -244,7 +244,7 @@ impl InFlight {
         };
         !state.entries.is_empty()
             && keys.into_iter().any(is_pending)
-            && !mutants::is(Bug::PendingKeyIgnored)
+            && !wallaby_mutants::is(Bug::PendingKeyIgnored)
     }
 
     /// Returns the next event, or `None` if there is no decision and `wait` is over. Discarded
@@ -336,7 +336,7 @@ impl InFlight {
 mod tests {
     use super::*;
     use tokio::sync::oneshot::error::TryRecvError;
-    use wal::{Chunk, ClusterId, CommitTime, DatabaseHash, PageCount, PageSize};
+    use wallaby_wal::{Chunk, ClusterId, CommitTime, DatabaseHash, PageCount, PageSize};
 
     const POSITION: Position = Position {
         term: 3,

@@ -18,9 +18,11 @@
 //! starts from a snapshot must make the same fence decisions as a node that applied every entry.
 
 use bytes::Buf as _;
-use raft_log::StoredMembership;
-use raft_log::codec::{CodecError, decode_membership, encode_membership};
-use wal::{DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError, VersionVector};
+use wallaby_raft_log::StoredMembership;
+use wallaby_raft_log::codec::{CodecError, decode_membership, encode_membership};
+use wallaby_wal::{
+    DatabaseHash, PageCount, PageSize, Position, Settings, SettingsError, VersionVector,
+};
 
 /// Describes a snapshot, both on the wire and in the spool file.
 #[derive(Clone, Debug, PartialEq)]
@@ -182,7 +184,7 @@ mod tests {
                 index: 2,
             }),
             membership: StoredMembership::default(),
-            settings: Settings::genesis(wal::ClusterId(5), true),
+            settings: Settings::genesis(wallaby_wal::ClusterId(5), true),
             version_vector: VersionVector::default(),
             page_size: PageSize::DEFAULT,
             page_count: PageCount(9),

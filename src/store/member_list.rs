@@ -15,8 +15,8 @@ use std::time::UNIX_EPOCH;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::rebuild;
-use raft_log::Membership;
-use runtime::error::Error;
+use wallaby_raft_log::Membership;
+use wallaby_runtime::error::Error;
 
 /// The content of the `members` file.
 #[derive(Default)]

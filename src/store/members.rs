@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
+use wallaby_raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
 
 /// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
 /// and its state machine. It is empty until Raft starts, and then follows it with a short delay.

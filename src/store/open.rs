@@ -23,13 +23,13 @@ use crate::transactions::Transactions;
 use crate::watches::{DurableCheckpoint, WatchSenders, Watches};
 use crate::writer_thread::setup::WriterSetup;
 use crate::writer_thread::{Job, JobChannel, WriterHandle};
-use pages::{ConnectionRole, DatabaseOptions, StartLock, Tenant, heap_bytes_max};
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::config::DatabaseConfig;
-use runtime::environment::Environment;
-use runtime::error::Error;
-use sql::{Limits, ReaderThreads, ReadersOptions, Statistics, WriterOptions};
+use wallaby_pages::{ConnectionRole, DatabaseOptions, StartLock, Tenant, heap_bytes_max};
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_sql::{Limits, ReaderThreads, ReadersOptions, Statistics, WriterOptions};
 
 /// What a store borrows from its slot and its host, which keep it across a reopening.
 pub struct StoreResources {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use pages::CorruptPage;
-use raft_log::log::Log;
-use wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber};
+use wallaby_pages::CorruptPage;
+use wallaby_raft_log::log::Log;
+use wallaby_wal::{DatabaseHash, Delta, DeltaError, PageCount, PageHash, PageNumber};
 
 /// Page images keyed by page number and hash.
 pub(crate) type Images = BTreeMap<(PageNumber, u128), Vec<u8>>;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use wal::Position;
+use wallaby_wal::Position;
 
 /// Why a proposal was discarded. Each variant carries the reason for logs and clients.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -15,11 +15,11 @@ use crate::in_flight::InFlight;
 use crate::reservation::Reservation;
 use crate::stages::{Stage, Stages};
 use crate::waiters::Waiters;
-use raft_log::log::Log;
-use raft_log::{Entry, LeaderId, ProposalResponder, TypeConfig, position_of};
-use runtime::tasks::Tasks;
-use transport::BoxFuture;
-use wal::{DeltaHeader, Position};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{Entry, LeaderId, ProposalResponder, TypeConfig, position_of};
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::{DeltaHeader, Position};
 
 /// What the write path needs from consensus. Raft is built on top of the writer thread, so the
 /// gate receives this with each batch.
@@ -53,7 +53,11 @@ pub trait Leadership: Send + Sync {
 
     /// Checks that the cluster has the disk space for a transaction, after which the database has
     /// `database_bytes`. May block.
-    fn reserve(&self, required: Reservation, database_bytes: u64) -> Result<(), pages::SpaceError>;
+    fn reserve(
+        &self,
+        required: Reservation,
+        database_bytes: u64,
+    ) -> Result<(), wallaby_pages::SpaceError>;
 }
 
 /// The leadership under which a batch is executed and proposed, and the batch's waiters.

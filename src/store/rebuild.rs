@@ -34,10 +34,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::identity::{Identity, random_u64, write_durably};
 use crate::member_list::MemberList;
 use crate::recovery::is_log_lost;
-use raft_log::log::LogError;
-use runtime::blocking::blocking_in_place;
-use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
-use runtime::error::Error;
+use wallaby_raft_log::log::LogError;
+use wallaby_runtime::blocking::blocking_in_place;
+use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
+use wallaby_runtime::error::Error;
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
 pub fn is_corruption(error: &Error) -> bool {
@@ -50,9 +50,9 @@ pub fn is_corruption(error: &Error) -> bool {
         Error::Corrupt { .. }
             | Error::Log(LogError::Corrupt { .. })
             | Error::Sqlite(
-                pages::Error::Corrupt { .. }
-                    | pages::Error::HashMismatch { .. }
-                    | pages::Error::ChecksumMismatch { .. }
+                wallaby_pages::Error::Corrupt { .. }
+                    | wallaby_pages::Error::HashMismatch { .. }
+                    | wallaby_pages::Error::ChecksumMismatch { .. }
             )
     )
 }
@@ -148,7 +148,7 @@ pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Err
     let plan = RebuildPlan::parse(&lines).ok_or_else(|| Error::Corrupt {
         what: "invalid rebuild plan".to_owned(),
         file: options.data_dir.join(PLAN_FILE),
-        advice: runtime::error::REBUILD,
+        advice: wallaby_runtime::error::REBUILD,
     })?;
     execute(node, options, plan)
 }
@@ -187,7 +187,9 @@ pub fn peers_file(name: &str, raft_addr: &str) -> String {
 #[must_use]
 pub fn quarantine(dir: &Path) -> Option<PathBuf> {
     let plan = RebuildPlan::parse(&load(dir, PLAN_FILE).ok()??)?;
-    let has_database = dir.join(pages::CheckpointRecord::FILE_NAME).exists();
+    let has_database = dir
+        .join(wallaby_pages::CheckpointRecord::FILE_NAME)
+        .exists();
     (!has_database).then(|| dir.join(plan.quarantine))
 }
 
@@ -331,7 +333,7 @@ pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
     let corrupt = |what: &str| Error::Corrupt {
         what: what.to_owned(),
         file: path.clone(),
-        advice: runtime::error::REBUILD,
+        advice: wallaby_runtime::error::REBUILD,
     };
     let length = match fs::metadata(&path) {
         Ok(metadata) => metadata.len(),

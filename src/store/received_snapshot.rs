@@ -10,11 +10,11 @@ use crate::manifest::Manifest;
 use crate::settings::SettingsStore;
 use crate::snapshot::PinnedSnapshot;
 use crate::spool::{IncomingPages, Spool};
-use pages::{CheckpointRecord, DatabaseSnapshot, Installation, PageHashes, StartLock};
-use raft_log::codec::encode_membership;
-use runtime::config::DatabaseConfig;
-use runtime::error::Error;
-use wal::{ClusterVersion, PageNumber};
+use wallaby_pages::{CheckpointRecord, DatabaseSnapshot, Installation, PageHashes, StartLock};
+use wallaby_raft_log::codec::encode_membership;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::Error;
+use wallaby_wal::{ClusterVersion, PageNumber};
 
 /// What one attempt at a transfer leaves for the next. Its lock also guards the spool file.
 #[derive(Default)]

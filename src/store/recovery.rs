@@ -25,15 +25,15 @@ use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use crate::spool::{Spool, remove_installed};
 use crate::watched_files::Watched;
-use pages::{CheckpointRecord, PageHashes, Salvage, StartLock, is_remnant};
-use pages::{Directory, DiskTarget, disk_call};
-use raft_log::codec::{decode_membership, encode_membership};
-use raft_log::log::{Files, Log, LogError, LogIdentity, RealFiles, SegmentName};
-use raft_log::{StoredMembership, Vote, log_id_of, position_of};
-use runtime::blocking::blocking;
-use runtime::config::{CloseMode, DatabaseConfig, MembershipPolicy};
-use runtime::error::{Error, REBUILD};
-use wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
+use wallaby_pages::{CheckpointRecord, PageHashes, Salvage, StartLock, is_remnant};
+use wallaby_pages::{Directory, DiskTarget, disk_call};
+use wallaby_raft_log::codec::{decode_membership, encode_membership};
+use wallaby_raft_log::log::{Files, Log, LogError, LogIdentity, RealFiles, SegmentName};
+use wallaby_raft_log::{StoredMembership, Vote, log_id_of, position_of};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::{CloseMode, DatabaseConfig, MembershipPolicy};
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
 /// The state from which a node starts.
 pub struct Recovered {

@@ -6,11 +6,11 @@
 use openraft::EntryPayload;
 
 use crate::replay::READ_BYTES;
-use pages::{self, CheckpointRecord, Redo, StartLock};
-use raft_log::log::Log;
-use runtime::config::DatabaseConfig;
-use runtime::error::{Error, REBUILD};
-use wal::{Delta, DeltaHeader, PageNumber};
+use wallaby_pages::{CheckpointRecord, Redo, StartLock};
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_wal::{Delta, DeltaHeader, PageNumber};
 
 /// A database whose main file matches a known log position.
 pub(crate) struct RedoStart {
@@ -38,7 +38,7 @@ impl RedoStart {
         }
         let mut redo = match Redo::begin(lock, record) {
             Ok(redo) => redo,
-            Err(error @ pages::Error::WalMismatch { .. }) => {
+            Err(error @ wallaby_pages::Error::WalMismatch { .. }) => {
                 tracing::warn!(
                     %error,
                     "another process opened the database while the node was down"
@@ -52,7 +52,9 @@ impl RedoStart {
         let mut is_consistent = true;
         if !redo.hashes_match() {
             match redo.repair_hashes(pages_changed_since(log, record)?) {
-                Err(pages::Error::HashMismatch { .. }) if is_changed => is_consistent = false,
+                Err(wallaby_pages::Error::HashMismatch { .. }) if is_changed => {
+                    is_consistent = false
+                }
                 repaired => repaired?,
             }
         }
@@ -117,7 +119,7 @@ impl RedoStart {
 fn pages_changed_since(log: &Log, record: &CheckpointRecord) -> Result<Vec<PageNumber>, Error> {
     let mut pages = Vec::new();
     each_delta(log, record, |_, bytes| {
-        let delta = Delta::decode(bytes.clone()).map_err(pages::Error::from)?;
+        let delta = Delta::decode(bytes.clone()).map_err(wallaby_pages::Error::from)?;
         pages.extend(delta.page_numbers());
         pages.sort_unstable();
         pages.dedup();
@@ -152,7 +154,7 @@ fn each_delta(
     Ok(())
 }
 
-fn unknown_state_error(error: &pages::Error, options: &DatabaseConfig) -> Error {
+fn unknown_state_error(error: &wallaby_pages::Error, options: &DatabaseConfig) -> Error {
     Error::Corrupt {
         what: format!("{error}, and the database file does not match any state in the log"),
         file: options.data_dir.join(StartLock::FILE_NAME),

@@ -18,18 +18,18 @@ use crate::applied_state::AppliedStateTracker;
 use crate::members::MembershipView;
 use crate::page_history::{Images, logged_images};
 use crate::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
-use pages::{
+use wallaby_pages::{
     CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,
 };
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::call::{Blob, CallError, call};
-use runtime::config::DatabaseConfig;
-use runtime::request;
-use runtime::requests::RequestError;
-use runtime::status::RepairStatus;
-use transport::Endpoint;
-use wal::{PageHash, PageNumber, PageSize};
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::{Blob, CallError, call};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::request;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::RepairStatus;
+use wallaby_transport::Endpoint;
+use wallaby_wal::{PageHash, PageNumber, PageSize};
 
 /// Fetches and serves copies of corrupt pages. Usable before the database is open.
 pub struct Repairs {
@@ -359,7 +359,10 @@ impl Repairs {
     /// Repairs pages without the repair task, which does not run while the log is replayed, and
     /// without a time limit for the disk. Returns `false` if no node supplies one of them. Blocks,
     /// and must not be called from async code.
-    pub(crate) fn repair_now(&self, corrupted: &[CorruptPage]) -> Result<bool, pages::Error> {
+    pub(crate) fn repair_now(
+        &self,
+        corrupted: &[CorruptPage],
+    ) -> Result<bool, wallaby_pages::Error> {
         let Some(page_check) = self.page_check.get() else {
             return Ok(false);
         };
@@ -382,7 +385,7 @@ impl Repairs {
         lock: &StartLock,
         hashes: &PageHashes,
         corrupted: &[CorruptPage],
-    ) -> Result<bool, runtime::error::Error> {
+    ) -> Result<bool, wallaby_runtime::error::Error> {
         let images = self
             .runtime
             .block_on(self.images(corrupted, hashes.page_size()));

@@ -9,9 +9,9 @@ use tokio::sync::oneshot;
 use crate::repair::{BACKOFF_MIN, PAGES_PER_REQUEST_MAX, REPAIR_REQUEST_TIMEOUT, Repairs};
 use crate::scrub_files::{clear_finding, record_finding};
 use crate::writer_thread::{Job, WriterHandle};
-use pages::{CorruptPage, PageCheck, PageLocation};
-use runtime::blocking::blocking;
-use runtime::health::Health;
+use wallaby_pages::{CorruptPage, PageCheck, PageLocation};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::health::Health;
 
 /// Repairs corrupt pages as they are reported, while the replica is open.
 pub async fn run(
@@ -72,7 +72,7 @@ async fn repair_all(
     repairs: &Repairs,
     writer_thread: &WriterHandle,
     page_check: &Arc<PageCheck>,
-) -> Result<Vec<CorruptPage>, pages::Error> {
+) -> Result<Vec<CorruptPage>, wallaby_pages::Error> {
     let checked = Arc::clone(page_check);
     blocking(move || {
         for corruption in checked.corrupt_pages() {

@@ -7,12 +7,12 @@ use crate::chunks::{StagedChunks, all_pages, first_hash};
 use crate::commit_hint;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
-use pages::{Change, Redo};
-use raft_log::log::Log;
-use raft_log::{StoredMembership, position_of};
-use runtime::config::DatabaseConfig;
-use runtime::error::{Error, REBUILD};
-use wal::{Delta, FenceDecision, Position};
+use wallaby_pages::{Change, Redo};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{StoredMembership, position_of};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_wal::{Delta, FenceDecision, Position};
 
 /// The state of a log replay.
 pub(crate) struct Replay<'a> {

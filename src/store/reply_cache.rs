@@ -41,16 +41,16 @@ use bytes::Bytes;
 
 use ttl_cache::{Found, TtlCache};
 
-use mutants::Bug;
-use pages::{DiskTarget, disk_call};
-use runtime::config::{CloseMode, DatabaseConfig};
-use runtime::error::Error;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::pool::Pool;
-use runtime::requests::RequestError;
-use runtime::session::TransactionId;
-use sql::{ReplayMode, Reply, Segment, StatementResult, StepError, Stop};
-use wal::Settings;
+use wallaby_mutants::Bug;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_runtime::config::{CloseMode, DatabaseConfig};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::pool::Pool;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::session::TransactionId;
+use wallaby_sql::{ReplayMode, Reply, Segment, StatementResult, StepError, Stop};
+use wallaby_wal::Settings;
 
 use crate::transaction::{ended_earlier, expired, lost};
 
@@ -233,7 +233,7 @@ impl ReplyCache {
             _ => self.horizon(),
         };
         let is_forgotten =
-            horizon > replay.open_at_index && !mutants::is(Bug::ExpiredTransactionRuns);
+            horizon > replay.open_at_index && !wallaby_mutants::is(Bug::ExpiredTransactionRuns);
         if is_forgotten && replay.may_repeat_writes {
             let reason = "it paused for a minute, for more commits than -memory-limit lets the \
                  leader remember, or while the database was reopened";

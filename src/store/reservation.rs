@@ -12,8 +12,8 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use crate::split::row_units;
-use raft_log::{Entry, LogId};
-use wal::{Delta, DeltaHeader, PageSize};
+use wallaby_raft_log::{Entry, LogId};
+use wallaby_wal::{Delta, DeltaHeader, PageSize};
 
 /// Bytes needed on the log disk and on the data disk.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -239,8 +239,8 @@ const PAGE_OVERHEAD_BYTES: u64 = 64;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_log::{LeaderId, Payload};
-    use wal::{
+    use wallaby_raft_log::{LeaderId, Payload};
+    use wallaby_wal::{
         Chunk, ClusterId, CommitTime, DatabaseHash, DeltaWriter, Encoding, PageCount, PageNumber,
     };
 

@@ -8,10 +8,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::identity::random_u64;
-use pages::{DiskTarget, disk_call};
-use runtime::blocking::blocking_in_place;
-use runtime::error::Error;
-use runtime::requests::RequestError;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_runtime::blocking::blocking_in_place;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::requests::RequestError;
 
 /// The path of a temporary file. Dropping it deletes the file and its SQLite journal, WAL and
 /// shared-memory files.

@@ -14,11 +14,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::identity::{self, Identity, write_durably};
 use crate::recovery::check_log_end;
 use crate::{reply_cache, settings};
-use pages::{CheckpointRecord, DiskTarget, disk_call};
-use raft_log::log::{Log, LogIdentity};
-use runtime::error::Error;
-use transport::GroupId;
-use wal::ClusterId;
+use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
+use wallaby_raft_log::log::{Log, LogIdentity};
+use wallaby_runtime::error::Error;
+use wallaby_transport::GroupId;
+use wallaby_wal::ClusterId;
 
 /// When the replica in `dir` was last found intact. A time in the future proves nothing.
 pub fn scrubbed_at(dir: &Path) -> Option<SystemTime> {
@@ -96,7 +96,7 @@ pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, E
     let record = CheckpointRecord::verify(dir)?;
     settings::verify(dir)?;
     reply_cache::verify(dir)?;
-    let file = dir.join(pages::StartLock::FILE_NAME);
+    let file = dir.join(wallaby_pages::StartLock::FILE_NAME);
     let metadata = file
         .metadata()
         .map_err(Error::io(format!("read {}", file.display())))?;
@@ -113,7 +113,7 @@ pub fn verify_closed(dir: &Path, group: GroupId, depth: Depth) -> Result<bool, E
         return Ok(false);
     }
     match record.verify_pages(dir) {
-        Err(pages::Error::InUse { .. }) => Ok(false),
+        Err(wallaby_pages::Error::InUse { .. }) => Ok(false),
         verified => Ok(verified.map(|()| true)?),
     }
 }

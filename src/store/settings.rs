@@ -26,11 +26,11 @@ use crate::disk_space::reserve;
 use crate::identity::write_durably;
 use crate::manifest::Manifest;
 use crate::reply_cache::legacy_settings;
-use pages::{CheckpointRecord, DiskTarget, disk_call};
-use runtime::config::DatabaseConfig;
-use runtime::error::{Error, REBUILD};
-use sql::{Capture, CaptureLimits, SecureDelete};
-use wal::{
+use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_sql::{Capture, CaptureLimits, SecureDelete};
+use wallaby_wal::{
     CatalogLocation, ClusterId, ClusterVersion, CommitTime, Delta, Departures, MountLease,
     RestoredFrom, SessionSecret, Settings, VersionVector,
 };

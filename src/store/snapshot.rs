@@ -14,9 +14,11 @@ use parking_lot::{Mutex, RwLock};
 use crate::applied_state::AppliedLogState;
 use crate::manifest::Manifest;
 use crate::settings::SettingsStore;
-use pages::{DatabaseSnapshot, RepairState};
-use runtime::blocking::blocking;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings, VersionVector};
+use wallaby_pages::{DatabaseSnapshot, RepairState};
+use wallaby_runtime::blocking::blocking;
+use wallaby_wal::{
+    DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings, VersionVector,
+};
 
 /// A page number and its content, as passed to redo and injection.
 pub type PageImage<'a> = (PageNumber, Cow<'a, [u8]>);
@@ -133,7 +135,7 @@ impl PinnedSnapshot {
 
     /// The number of pages without the trailing pages of a load. Blocks.
     pub fn header_page_count(&self) -> io::Result<PageCount> {
-        Ok(pages::header_page_count(
+        Ok(wallaby_pages::header_page_count(
             &self.pages(1, 1)?,
             self.page_count,
         ))
@@ -361,7 +363,7 @@ impl SnapshotReader {
     pub fn is_untouched(&self) -> io::Result<bool> {
         let mut page = vec![0; self.manifest().page_size.len()];
         self.read(PageNumber::FIRST, &mut page)?;
-        let page_count = pages::header_page_count(&page, self.manifest.page_count);
+        let page_count = wallaby_pages::header_page_count(&page, self.manifest.page_count);
         Ok(page[40..44] == [0; 4] && page_count == PageCount(1))
     }
 

@@ -9,9 +9,9 @@ use std::{io, thread};
 
 use bytes::Bytes;
 
-use pages::{Captured, CapturedImages, DatabaseSnapshot};
-use sql::RowSpool;
-use wal::{Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageSize};
+use wallaby_pages::{Captured, CapturedImages, DatabaseSnapshot};
+use wallaby_sql::RowSpool;
+use wallaby_wal::{Chunk, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageSize};
 
 /// Independent of the CPU count, so that a simulation seed replays identically on every machine.
 const ENCODERS: usize = 3;

@@ -48,10 +48,10 @@ use crate::manifest::{Manifest, ManifestError};
 use crate::scratch::{Scratch, is_scratch_file};
 use crate::snapshot::PageImage;
 use index::Index;
-use mutants::Bug;
-use pages::{Directory, DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
-use runtime::error::{Error, REBUILD};
-use wal::{ClusterVersion, PageHash, PageNumber, PageSize};
+use wallaby_mutants::Bug;
+use wallaby_pages::{Directory, DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_wal::{ClusterVersion, PageHash, PageNumber, PageSize};
 
 /// The pages of a snapshot that is being received.
 #[derive(Debug)]
@@ -128,7 +128,7 @@ impl IncomingPages {
     /// # Errors
     ///
     /// `Io` if the record cannot be read or fails its checksum.
-    pub fn image(&self, page: PageNumber) -> Option<Result<Vec<u8>, pages::Error>> {
+    pub fn image(&self, page: PageNumber) -> Option<Result<Vec<u8>, wallaby_pages::Error>> {
         Some(self.read(page, self.index.get(page)?))
     }
 
@@ -228,7 +228,7 @@ impl IncomingPages {
     }
 
     /// Rereads `page` from the file and returns its hash. Fails if the record is corrupt. Blocks.
-    pub fn reread(&self, page: PageNumber) -> Result<Option<PageHash>, pages::Error> {
+    pub fn reread(&self, page: PageNumber) -> Result<Option<PageHash>, wallaby_pages::Error> {
         let image = self.image(page).transpose()?;
         Ok(image.map(|image| PageHash::of(page, &image)))
     }
@@ -309,7 +309,7 @@ impl IncomingPages {
         Ok(())
     }
 
-    fn read(&self, page: PageNumber, ordinal: u32) -> Result<Vec<u8>, pages::Error> {
+    fn read(&self, page: PageNumber, ordinal: u32) -> Result<Vec<u8>, wallaby_pages::Error> {
         match self.record(ordinal)? {
             (found, image) if found == page => Ok(image),
             _ => Err(self.unreadable(corrupt_record(ordinal))),
@@ -317,7 +317,7 @@ impl IncomingPages {
     }
 
     /// Reads a record, and verifies its checksum.
-    fn record(&self, ordinal: u32) -> Result<(PageNumber, Vec<u8>), pages::Error> {
+    fn record(&self, ordinal: u32) -> Result<(PageNumber, Vec<u8>), wallaby_pages::Error> {
         let offset = record_offset(ordinal, self.page_size);
         let mut record = vec![0; RECORD_HEAD_BYTES + self.page_size.len()];
         let read = || self.file.read_exact_at(&mut record, offset);
@@ -331,8 +331,8 @@ impl IncomingPages {
         }
     }
 
-    fn unreadable(&self, source: io::Error) -> pages::Error {
-        pages::Error::Io {
+    fn unreadable(&self, source: io::Error) -> wallaby_pages::Error {
+        wallaby_pages::Error::Io {
             what: "read",
             file: self.path.clone(),
             source,
@@ -402,7 +402,7 @@ impl Spool {
 
     /// The size of the pages as frames of the WAL.
     pub fn wal_bytes(&self) -> u64 {
-        self.pages.len() as u64 * wal::format::frame_bytes(self.pages.page_size)
+        self.pages.len() as u64 * wallaby_wal::format::frame_bytes(self.pages.page_size)
     }
 
     /// Whether the spool has no pages, because the database already matches the snapshot.
@@ -411,7 +411,9 @@ impl Spool {
     }
 
     /// Iterates in order over the pages that are within the snapshot's page count.
-    pub fn pages(&self) -> impl Iterator<Item = Result<PageImage<'static>, pages::Error>> + '_ {
+    pub fn pages(
+        &self,
+    ) -> impl Iterator<Item = Result<PageImage<'static>, wallaby_pages::Error>> + '_ {
         let count = self.manifest.page_count;
         self.pages
             .index
@@ -451,7 +453,7 @@ impl Spool {
                     installation.write(page, image)?;
                 }
             }
-            if !mutants::is(Bug::SpoolTruncatedBeforeSync) {
+            if !wallaby_mutants::is(Bug::SpoolTruncatedBeforeSync) {
                 installation.sync()?;
             }
             if is_consumable {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::traced::TracedBatches;
-use runtime::counted;
-use runtime::counters::{Count, Counters};
-use wal::Position;
+use wallaby_runtime::counted;
+use wallaby_runtime::counters::{Count, Counters};
+use wallaby_wal::Position;
 
 counted! {
     /// A stage of the write path. `Grouped` counts requests; the other stages count batches.

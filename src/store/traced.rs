@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::stages::Stage;
-use runtime::bounded_queue::BoundedQueue;
-use transport::GroupId;
-use wal::Position;
+use wallaby_runtime::bounded_queue::BoundedQueue;
+use wallaby_transport::GroupId;
+use wallaby_wal::Position;
 
 /// The span of one stage of one batch on this node.
 #[derive(Clone, Debug)]

@@ -17,13 +17,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 
 use crate::transactions::{ReaderSlot, Transactions};
-use runtime::active_requests::ActiveRequestReport;
-use runtime::auth::Permission;
-use runtime::client::{self, Client, ClientKey};
-use runtime::requests::LeaderError;
-use runtime::session::{TransactionId, TransactionOwner};
-use sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
-use wal::Position;
+use wallaby_runtime::active_requests::ActiveRequestReport;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::{self, Client, ClientKey};
+use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::session::{TransactionId, TransactionOwner};
+use wallaby_sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
+use wallaby_wal::Position;
 
 /// An interactive transaction, or the implicit read transaction of a streamed cursor.
 pub struct Transaction {

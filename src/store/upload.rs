@@ -13,11 +13,11 @@ use flate2::read::MultiGzDecoder;
 
 use crate::disk_space::{reserve, upload_reserve};
 use crate::scratch::{Scratch, check_space_with_reserve};
-use pages::{TemporarySpace, Tenant};
-use runtime::blocking::{blocking, blocking_in_place, isolated};
-use runtime::config::DatabaseConfig;
-use runtime::requests::RequestError;
-use sql::{CancelToken, MAGIC};
+use wallaby_pages::{TemporarySpace, Tenant};
+use wallaby_runtime::blocking::{blocking, blocking_in_place, isolated};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::{CancelToken, MAGIC};
 
 /// The kind of uploaded data, detected from its first bytes.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -213,7 +213,7 @@ impl Upload {
         let mut gzip = MultiGzDecoder::new(io::BufReader::new(&source));
         let mut freed_bytes = 0;
         let mut chunk = vec![0; BUFFER_BYTES];
-        while !sql::watchdog::interrupts() {
+        while !wallaby_sql::watchdog::interrupts() {
             let count = gzip.read(&mut chunk).map_err(|error| {
                 RequestError::InvalidInput(format!("invalid gzip data: {error}"))
             })?;
@@ -225,7 +225,7 @@ impl Upload {
                 .stream_position()
                 .map_err(|error| failed(&error))?;
             if read_bytes >= freed_bytes + FREE_BYTES {
-                platform::punch_hole(&self.file, freed_bytes..freed_bytes + FREE_BYTES);
+                wallaby_platform::punch_hole(&self.file, freed_bytes..freed_bytes + FREE_BYTES);
                 freed_bytes += FREE_BYTES;
             }
         }

@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use mutants::{self, Bug};
-use runtime::client::Client;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LeaderError, RequestError};
-use sql::{CancelToken, Reply};
+use wallaby_mutants::Bug;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_sql::{CancelToken, Reply};
 
 /// The reply to a write, with the index of its log entry if it has one.
 pub type WriteResult = Result<(Reply, Option<u64>), LeaderError>;
@@ -100,7 +100,7 @@ impl Waiters {
 
     /// Tells all waiters that the transaction may or may not have committed.
     pub(crate) fn report_unknown(&self, reason: &str) {
-        self.fail(&if mutants::is(Bug::UnknownReportedAsRejected) {
+        self.fail(&if wallaby_mutants::is(Bug::UnknownReportedAsRejected) {
             RequestError::NotCommitted(reason.to_owned()).into()
         } else {
             RequestError::Unknown(reason.to_owned()).into()

@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use pages::{DiskCalls, DiskTarget, disk_sync};
-use raft_log::log::{File, Files};
+use wallaby_pages::{DiskCalls, DiskTarget, disk_sync};
+use wallaby_raft_log::log::{File, Files};
 
 /// A directory or a file of the log.
 pub(crate) struct Watched<T: ?Sized> {

@@ -6,12 +6,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use pages::Publisher;
-use raft_log::StoredMembership;
-use runtime::health_report::LoadProgress;
-use runtime::requests::RequestError;
-use sql::Readers;
-use wal::{DeltaHeader, Position};
+use wallaby_pages::Publisher;
+use wallaby_raft_log::StoredMembership;
+use wallaby_runtime::health_report::LoadProgress;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::Readers;
+use wallaby_wal::{DeltaHeader, Position};
 
 /// The size and hash of the database, as shown in `/status`.
 #[derive(Clone, Copy, Debug, Default)]

@@ -29,17 +29,17 @@ use crate::waiters::{Waiter, Waiters};
 use crate::writer_thread::{Job, Load, WriterHandle};
 use batch::{Executed, LockRequest, Outcome, Pending, Turn, WriteBatch, waiters_of};
 use lanes::Lanes;
-use mutants::{self, Bug};
-use raft_log::LeaderId;
-use runtime::active_requests;
-use runtime::client::{self, ClientKey};
-use runtime::health::Health;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::pool::{Permit, Share};
-use runtime::requests::{LeaderError, RequestError, SqlResponse};
-use runtime::tasks::Tasks;
-use sql::{CancelToken, Program, Reply};
 use submit_lock::SubmitTurn;
+use wallaby_mutants::Bug;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::active_requests;
+use wallaby_runtime::client::{self, ClientKey};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::pool::{Permit, Share};
+use wallaby_runtime::requests::{LeaderError, RequestError, SqlResponse};
+use wallaby_runtime::tasks::Tasks;
+use wallaby_sql::{CancelToken, Program, Reply};
 
 /// The entry point of the write path.
 pub struct WriteQueue {
@@ -579,7 +579,7 @@ impl WriteQueue {
         let timeout = self.election_timeout * 2;
         let confirm = self.tasks.adopt("confirm a write", async move {
             // The node may have been deposed and re-elected, which changes its leader ID.
-            mutants::is(Bug::EmptyBatchUnconfirmed)
+            wallaby_mutants::is(Bug::EmptyBatchUnconfirmed)
                 || (leadership.confirm(timeout).await && leadership.leading() == Some(leader))
         });
         runtime.spawn(async move {

@@ -48,16 +48,16 @@ use crate::write::batch::Turn;
 use batches::BatchRunner;
 use checkpoints::Checkpointer;
 use interactive::{LEADER_CHANGED, WriteLock};
-use mutants::Bug;
-use pages::{PageHashes, StartLock, Wait};
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::status::CheckpointResult;
 use setup::WriterSetup;
-use sql::STACK_BYTES;
 use storage::Storage;
 use submit::{Submit, SubmitResult, SubmitRunner};
-use wal::{Delta, PageNumber, Position};
+use wallaby_mutants::Bug;
+use wallaby_pages::{PageHashes, StartLock, Wait};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::status::CheckpointResult;
+use wallaby_sql::STACK_BYTES;
+use wallaby_wal::{Delta, PageNumber, Position};
 
 pub use checkpoint_error::CheckpointError;
 pub use load::{Load, LoadKind, LoadSource, LoadStep};
@@ -321,7 +321,7 @@ impl<'a> WriterThread<'a> {
                 }
                 Err(RecvTimeoutError::Disconnected) => return None,
             }
-            if sql::watchdog::is_thread_deprioritized() {
+            if wallaby_sql::watchdog::is_thread_deprioritized() {
                 self.health
                     .reopen("a runaway statement has left the writer at a low priority");
                 return None;
@@ -497,7 +497,7 @@ impl<'a> WriterThread<'a> {
             }
             // The holder builds its pages on the published database.
             Some(Turn::Submit(leader, client, grantee)) => {
-                if !mutants::is(Bug::LockGrantedEarly) {
+                if !wallaby_mutants::is(Bug::LockGrantedEarly) {
                     self.storage.settle(Wait::FOR_ALL);
                 }
                 self.storage.publish_stats();

@@ -12,7 +12,7 @@ use quinn::{ConnectionId, ConnectionIdGenerator, IdleTimeout, TransportConfig, V
 use quinn_proto::InvalidCid;
 use ring::hmac;
 use tokio::runtime::Handle;
-use wal::{ClusterId, ClusterVersion};
+use wallaby_wal::{ClusterId, ClusterVersion};
 
 use super::certificate::{self, ANY_NODE};
 use super::client::{Link, Peer};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quinn::{ConnectionError, ReadError, VarInt, WriteError};
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 use super::alert::{self, is_tls};
 use super::key::KeyError;

@@ -21,7 +21,7 @@
 //! authenticates every packet, so these checksums detect memory faults and software bugs.
 
 use bytes::{Bytes, BytesMut};
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::error::TransportError;
 use super::limits::{
@@ -288,7 +288,7 @@ impl Decoder {
 
     fn finish(&mut self, header: Header, payload: Bytes) -> Result<Progress, TransportError> {
         let is_valid = crc32fast::hash(&payload) == header.payload_checksum;
-        if !is_valid && !mutants::is(Bug::FrameChecksumIgnored) {
+        if !is_valid && !wallaby_mutants::is(Bug::FrameChecksumIgnored) {
             return Err(TransportError::corrupt("frame payload checksum mismatch"));
         }
         self.header = None;

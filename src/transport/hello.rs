@@ -34,7 +34,7 @@
 
 use std::sync::Arc;
 
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 use super::error::TransportError;
 use super::frame::{Priority, Role};

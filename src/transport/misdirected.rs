@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 use super::hello::{DialerRole, Hello, HelloVerdict};
 

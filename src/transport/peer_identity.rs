@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::version::ProtocolVersion;
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 /// The identity of a peer, as established by TLS and the hello.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

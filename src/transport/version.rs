@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use wal::ClusterVersion;
+use wallaby_wal::ClusterVersion;
 
 /// One version of the protocol.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

@@ -75,7 +75,7 @@ use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::delta_error::{DeltaError, Violation};
 use super::delta_pages::{Block, Stored, TableEntry, images};
@@ -539,7 +539,7 @@ fn check_page(header: &DeltaHeader, page: PageNumber) -> Result<(), Violation> {
         return Err(Violation::PageOutOfRange);
     }
     let is_lock_byte_page = page == header.page_size.lock_byte_page();
-    if is_lock_byte_page && !mutants::is(Bug::LockBytePageAccepted) {
+    if is_lock_byte_page && !wallaby_mutants::is(Bug::LockBytePageAccepted) {
         return Err(Violation::LockBytePage);
     }
     Ok(())

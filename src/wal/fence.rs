@@ -8,7 +8,7 @@
 //! The decision depends only on the log, so every node reaches the same one. The apply loop, redo
 //! and the archive all use this module.
 
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::delta::DeltaHeader;
 use super::position::Position;
@@ -89,7 +89,8 @@ impl Fence {
             Some(stage) => chunk.number == stage.next && chunk.of == stage.of,
             None => chunk.number == 1,
         };
-        let is_base_current = header.base == self.last_data || mutants::is(Bug::FenceIgnored);
+        let is_base_current =
+            header.base == self.last_data || wallaby_mutants::is(Bug::FenceIgnored);
         let decision = if !is_base_current || !in_order {
             FenceDecision::Reject
         } else if chunk.number == chunk.of {

@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use mutants::Bug;
+use wallaby_mutants::Bug;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::page::PageNumber;
@@ -20,7 +20,7 @@ impl PageHash {
     /// Hashes a page image.
     #[must_use]
     pub fn of(page: PageNumber, image: &[u8]) -> Self {
-        if mutants::is(Bug::HashOfChecksums) {
+        if wallaby_mutants::is(Bug::HashOfChecksums) {
             return Self(crc32fast::hash(image).into());
         }
         Self(xxh3_128_with_seed(image, u64::from(page.number())))
@@ -35,7 +35,7 @@ impl DatabaseHash {
     /// Returns this hash with a page added.
     #[must_use]
     pub fn with(self, page: PageHash) -> Self {
-        if mutants::is(Bug::HashOfChecksums) {
+        if wallaby_mutants::is(Bug::HashOfChecksums) {
             return Self(self.0 ^ page.0);
         }
         Self(self.0.wrapping_add(page.0))
@@ -44,7 +44,7 @@ impl DatabaseHash {
     /// Returns this hash with a page removed.
     #[must_use]
     pub fn without(self, page: PageHash) -> Self {
-        if mutants::is(Bug::HashOfChecksums) {
+        if wallaby_mutants::is(Bug::HashOfChecksums) {
             return Self(self.0 ^ page.0);
         }
         Self(self.0.wrapping_sub(page.0))

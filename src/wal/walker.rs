@@ -4,7 +4,7 @@
 //! exactly those that SQLite would recover from the file ("The Checkpoint Algorithm" and "Reader
 //! Algorithm" in the file format document; `walIndexRecover`).
 
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::format::{
     ByteOrder, Checksum, FRAME_HEADER_BYTES, FrameHeader, WAL_HEADER_BYTES, WalError, WalHeader,
@@ -212,7 +212,7 @@ fn check_frame(header: &WalHeader, before: Checksum, bytes: &[u8]) -> Result<Fra
         return Err(Stop::ShortFrame);
     }
     let (head, image) = bytes.split_at(FRAME_HEADER_BYTES);
-    if head[8..16] != header.salts.0 && !mutants::is(Bug::SaltIgnored) {
+    if head[8..16] != header.salts.0 && !wallaby_mutants::is(Bug::SaltIgnored) {
         return Err(Stop::SaltMismatch);
     }
     let frame = FrameHeader::parse(head).map_err(|_| Stop::ZeroPage)?;

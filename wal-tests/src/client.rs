@@ -388,7 +388,7 @@ fn outcome(response: &Response) -> Outcome {
     }
 }
 
-/// Fragments of the `runtime::requests::RequestError` messages that guarantee that nothing was appended.
+/// Fragments of the `wallaby_runtime::requests::RequestError` messages that guarantee that nothing was appended.
 const REJECTIONS: [&str; 9] = [
     "disallowed pragma",
     "leader not found",

@@ -16,7 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use raft_log::log::{File, Files};
+use wallaby_raft_log::log::{File, Files};
 
 use crate::seed::Random;
 

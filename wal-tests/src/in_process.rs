@@ -9,12 +9,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use host::{Host, HostConfig};
-use replica::Database;
-use runtime::error::Error;
-use runtime::requests::{Level, RequestError};
-use runtime::status::NodeStatus;
 use tokio::runtime::Runtime;
+use wallaby_host::{Host, HostConfig};
+use wallaby_replica::Database;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_runtime::status::NodeStatus;
 
 use crate::links::{Links, Rule};
 use crate::simulation::cluster::copy;

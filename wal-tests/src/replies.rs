@@ -1,6 +1,6 @@
 //! Compares the results of statements by their messages alone.
 
-use sql::{Reply, StatementResult};
+use wallaby_sql::{Reply, StatementResult};
 
 /// A failed statement, as [`without_code`] returns it.
 #[must_use]

@@ -26,7 +26,7 @@
 //! * Threads switch only when they block, so instruction-level races are not found.
 //! * Only the default database's Raft log loses unsynced data. All other files survive as written.
 //! * Only syncs and positional writes can hang.
-//! * There is no HTTP layer. Requests go directly to [`Database`](replica::Database).
+//! * There is no HTTP layer. Requests go directly to [`Database`](wallaby_replica::Database).
 //! * Computation takes no simulated time.
 
 pub mod clients;

@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use transport::{
+use wallaby_transport::{
     BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerReplica,
     Priority, Security, TransportError,
 };
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 /// The direction of a frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -230,7 +230,7 @@ fn endpoint(cluster: ClusterId, node: u64) -> Endpoint {
         security: Security::Loopback,
         node,
         cluster: Some(cluster),
-        versions: transport::VersionRange::SUPPORTED,
+        versions: wallaby_transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(200),
         idle_timeout: Duration::from_secs(2),
         connect_timeout: Duration::from_secs(1),

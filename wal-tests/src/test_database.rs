@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use pages::{
+use rusqlite::Connection;
+use wallaby_pages::{
     AutoVacuum, Backfill, Captured, Change, Checkpoint, CheckpointRecord, CommitDecision, Database,
     DatabaseOptions, DatabaseSnapshot, Error, Gate, LoadFile, PageHashes, PendingDecision,
     RecordDraft, Redo, SpooledBytes, StartLock, SubmitError, SubmittedPages, Wait, create,
     genesis_page,
 };
-use rusqlite::Connection;
-use wal::{
+use wallaby_wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageNumber, PageSize, Position,
 };
@@ -490,7 +490,11 @@ pub fn replicate(leader: &TestDatabase, follower: &mut TestDatabase, sql: &str) 
 /// # Panics
 ///
 /// If the file cannot be read, or its pages are rejected.
-pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) -> sql::SqlCommit {
+pub fn load(
+    database: &mut Database,
+    writer: &mut wallaby_sql::Writer,
+    path: &Path,
+) -> wallaby_sql::SqlCommit {
     let size = database.page_size();
     let file = LoadFile::open(path, size, None).expect("a SQLite file");
     let total = file.page_count();
@@ -515,8 +519,8 @@ pub fn load(database: &mut Database, writer: &mut sql::Writer, path: &Path) -> s
                 .expect("a valid step");
         }
         if decision != CommitDecision::Release {
-            return sql::SqlCommit::Rejected { partial: false };
+            return wallaby_sql::SqlCommit::Rejected { partial: false };
         }
     }
-    sql::SqlCommit::Done
+    wallaby_sql::SqlCommit::Done
 }

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use sql::{Condition, Statement, Step, StepAction};
+use wallaby_sql::{Condition, Statement, Step, StepAction};
 
 use crate::checker::transactions::{Anomaly, Lists, Transaction, check};
 use crate::seed::Random;

@@ -1,7 +1,7 @@
 //! The settings that the torture test and the simulation draw from their seed, and the maintenance
 //! that they run beside their clients.
 
-use wal::PageSize;
+use wallaby_wal::PageSize;
 
 use crate::seed::Random;
 

@@ -2,8 +2,8 @@
 //! accepted body survives a round trip through JSON.
 
 use serde_json::{Value as Json, json};
-use sql::{Parameter, Statement, Value};
 use wallaby_http::encoding::request::{parse_statements, plain_statement};
+use wallaby_sql::{Parameter, Statement, Value};
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};

@@ -3,7 +3,7 @@
 //!
 //! The first byte selects the chunk size.
 
-use sql::{Change, ChangeDecoder, MalformedChanges, Value};
+use wallaby_sql::{Change, ChangeDecoder, MalformedChanges, Value};
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};
@@ -70,7 +70,7 @@ pub(crate) fn samples() -> Vec<Sample> {
     let (name, number) = (string(b"t"), [7; 8]);
     let numbers = [&number[..], &[1], &number, &[2], &number].concat();
     let strings = [&number[..], &[3], &name, &[4], &name].concat();
-    // See the table in `sql::changes::record`.
+    // See the table in `wallaby_sql::changes::record`.
     let records: [&[&[u8]]; 7] = [
         &[&[1]],
         &[&[2], &name, &[1], &two, &name, &name, &one, &one],

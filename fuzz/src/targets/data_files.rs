@@ -5,8 +5,8 @@
 
 use std::fs;
 
-use pages::CheckpointRecord;
-use replica::decoders;
+use wallaby_pages::CheckpointRecord;
+use wallaby_replica::decoders;
 
 use super::snapshot;
 use crate::memory::{Bound, bounded};

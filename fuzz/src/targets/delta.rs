@@ -5,9 +5,9 @@
 //! the fuzzer reaches the code behind those checks.
 
 use bytes::Bytes;
-use wal::delta::IMAGE_BYTES_MAX;
-use wal::patch::PAGES_MAX;
-use wal::{
+use wallaby_wal::delta::IMAGE_BYTES_MAX;
+use wallaby_wal::patch::PAGES_MAX;
+use wallaby_wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter,
     Encoding, PageCount, PageNumber, PageSize, Position,
 };
@@ -265,6 +265,6 @@ fn noise(at: usize) -> u8 {
         .to_le_bytes()[6]
 }
 
-/// See the layout table in `wal::delta`.
+/// See the layout table in `wallaby_wal::delta`.
 const HEADER_BYTES: usize = 160;
 const ENTRY_BYTES: usize = 12;

@@ -5,7 +5,7 @@
 //! valid checksums and then corrupts some of them.
 
 use bytes::Bytes;
-use transport::{
+use wallaby_transport::{
     Decoder, FRAME_HEADER_BYTES, Frame, Header, Priority, Progress, Role, encode_header,
 };
 
@@ -29,7 +29,7 @@ const EXPECTED: [&[Role]; 4] = [
 ];
 
 /// The most that the decoder allocates ahead of received data (`READ_BYTES_MAX` in
-/// `transport::limits`).
+/// `wallaby_transport::limits`).
 const STEP_BYTES: usize = 256 << 10;
 
 /// Decodes a stream derived from `data`, both at once and in chunks.

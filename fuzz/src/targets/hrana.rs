@@ -3,18 +3,18 @@
 //! Each step of an accepted request gets a made-up result that returns the step's arguments as
 //! rows. The response must be JSON, and must contain those values.
 
-use runtime::session::Session;
 use serde_json::{Value as Json, json};
-use sql::{
-    Column, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
-    StepResult, Term, Value,
-};
 use wallaby_http::hrana::api::Api;
 use wallaby_http::hrana::baton::{BatonKey, Stream};
 use wallaby_http::hrana::cursor::Entries;
 use wallaby_http::hrana::plan::Plan;
 use wallaby_http::hrana::request::Pipeline;
 use wallaby_http::hrana::response::{self, Continuation};
+use wallaby_runtime::session::Session;
+use wallaby_sql::{
+    Column, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
+    StepResult, Term, Value,
+};
 
 use super::messages;
 use crate::memory::{Bound, bounded};

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, genesis_page};
 use rusqlite::Connection;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Transactions};
 use wal_tests::test_database::TestDatabase;
+use wallaby_pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error, genesis_page};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Transactions};
 
 use crate::script::Script;
 use crate::{Sample, Verdict, dirs};

@@ -6,11 +6,11 @@
 use std::fs;
 use std::time::Duration;
 
-use pages::{AutoVacuum, DatabaseOptions};
 use rusqlite::Connection;
-use sql::{Extensions, Writer, WriterOptions, validate};
-use wal::PageSize;
 use wal_tests::test_database::{self, TestDatabase};
+use wallaby_pages::{AutoVacuum, DatabaseOptions};
+use wallaby_sql::{Extensions, Writer, WriterOptions, validate};
+use wallaby_wal::PageSize;
 
 use crate::{Sample, Verdict, dirs};
 

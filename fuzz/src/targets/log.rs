@@ -10,12 +10,12 @@ use std::sync::{Arc, OnceLock};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogReader as _, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
-use raft_log::codec;
-use raft_log::log::{Files as _, Log, LogError, LogIdentity, LogOptions};
-use raft_log::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, position_of};
 use tokio::runtime::{Builder, Runtime};
-use wal::ClusterId;
 use wal_tests::files::FaultyFiles;
+use wallaby_raft_log::codec;
+use wallaby_raft_log::log::{Files as _, Log, LogError, LogIdentity, LogOptions};
+use wallaby_raft_log::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, position_of};
+use wallaby_wal::ClusterId;
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
@@ -427,7 +427,7 @@ pub(crate) fn samples() -> Vec<Sample> {
     samples
 }
 
-/// These constants mirror `raft_log::log::format` and `raft_log::log::segment`.
+/// These constants mirror `wallaby_raft_log::log::format` and `wallaby_raft_log::log::segment`.
 const BATCH_MAGIC: &[u8] = b"\x9cBT\n";
 const SUFFIX: &str = ".seg";
 const FIRST: &str = "0000000000000001-0000000000000000.seg";

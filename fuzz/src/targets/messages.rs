@@ -3,9 +3,9 @@
 
 use std::sync::LazyLock;
 
-use raft_log::codec;
-use replica::decoders;
-use transport::{Hello, HelloReply};
+use wallaby_raft_log::codec;
+use wallaby_replica::decoders;
+use wallaby_transport::{Hello, HelloReply};
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};
@@ -51,7 +51,9 @@ const EXACT: [(&str, Decoder); 7] = [
 ];
 
 static MESSAGES: LazyLock<Vec<(String, decoders::Decoder)>> = LazyLock::new(|| {
-    let between_hosts = host::DECODERS.into_iter().chain(decoders::HOST_HEARTBEATS);
+    let between_hosts = wallaby_host::DECODERS
+        .into_iter()
+        .chain(decoders::HOST_HEARTBEATS);
     let between_hosts = between_hosts.map(|(name, decode)| (name.to_owned(), decode));
     [decoders::messages(), between_hosts.collect()].concat()
 });
@@ -106,18 +108,18 @@ pub(crate) fn samples() -> Vec<Sample> {
     let mut samples = Vec::new();
     let exact = [
         Hello {
-            versions: transport::VersionRange::SUPPORTED,
+            versions: wallaby_transport::VersionRange::SUPPORTED,
             cluster: None,
             node: 7,
             expected: Some(8),
-            role: transport::DialerRole::Voter,
+            role: wallaby_transport::DialerRole::Voter,
         }
         .encode()
         .to_vec(),
         HelloReply {
-            versions: transport::VersionRange::SUPPORTED,
-            verdict: transport::HelloVerdict::Accepted,
-            cluster: Some(wal::ClusterId(3)),
+            versions: wallaby_transport::VersionRange::SUPPORTED,
+            verdict: wallaby_transport::HelloVerdict::Accepted,
+            cluster: Some(wallaby_wal::ClusterId(3)),
             node: 9,
         }
         .encode()
@@ -312,7 +314,7 @@ const HEALTH: &[u8] = b"\x00\x01\x02\x03\x04\x00\x00\x09\x01\x08\x0a\x0b\
     \x01\x07";
 
 fn membership() -> Vec<u8> {
-    use raft_log::{Member, Membership, Role, StoredMembership};
+    use wallaby_raft_log::{Member, Membership, Role, StoredMembership};
     let member = |name: &str, role| Member {
         name: name.to_owned(),
         raft_addr: "127.0.0.1:4002".to_owned(),

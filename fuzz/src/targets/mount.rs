@@ -9,17 +9,17 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use mount_protocol::{
+use wal_tests::test_database::{TestDatabase, changed_pages, redo, run};
+use wallaby_mount_protocol::{
     Decoder, FrameError, LeaderMessage, LockEvent, MountId, MountMessage, PAGES_BYTES_MAX, Page,
     Submission, Update, frame,
 };
-use pages::{AutoVacuum, Checkpoint, CommitDecision, DatabaseOptions, SubmitError};
-use sql::{
+use wallaby_pages::{AutoVacuum, Checkpoint, CommitDecision, DatabaseOptions, SubmitError};
+use wallaby_sql::{
     CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
     RequestKind, RqliteProgram, StatementResult, Writer, WriterOptions,
 };
-use wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
-use wal_tests::test_database::{TestDatabase, changed_pages, redo, run};
+use wallaby_wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;

@@ -2,7 +2,7 @@
 //!
 //! An input is the page count followed by the patches. The old page images are synthetic.
 
-use wal::patch;
+use wallaby_wal::patch;
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};

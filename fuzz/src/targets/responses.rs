@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use serde_json::Value as Json;
-use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use wallaby_http::encoding::response::{Envelope, Format, render};
+use wallaby_sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 
 use crate::script::Script;
 use crate::{Sample, Verdict};

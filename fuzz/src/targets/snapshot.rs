@@ -4,9 +4,9 @@
 //! The first byte selects the page size, and whether checksums are recomputed before decoding.
 
 use bytes::Bytes;
-use raft_log::{StoredMembership, codec};
-use replica::decoders;
-use wal::PageSize;
+use wallaby_raft_log::{StoredMembership, codec};
+use wallaby_replica::decoders;
+use wallaby_wal::PageSize;
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict};

@@ -11,11 +11,11 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{
+use wal_tests::scratch;
+use wallaby_sql::{
     Limits, RequestKind, RqliteProgram, Statement, StatementResult, Value, Writer, WriterOptions,
     set_temp_directory,
 };
-use wal_tests::scratch;
 
 use super::sql_grammar::Grammar;
 use crate::script::Script;

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use runtime::auth::{CredentialStore as _, Credentials, Permission};
 use serde_json::Value as Json;
 use wallaby_http::auth::users::Users;
+use wallaby_runtime::auth::{CredentialStore as _, Credentials, Permission};
 
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict, dirs};

@@ -1,7 +1,7 @@
 //! The text and BLOB forms of vectors. The oracle for text is a JSON parser.
 
 use rusqlite::types::ValueRef;
-use sql::Vector;
+use wallaby_sql::Vector;
 
 use crate::{Sample, Verdict};
 

@@ -1,11 +1,11 @@
 //! Fuzzes the WAL-index: arbitrary headers and regions, and arbitrary sequences of operations
 //! checked against a simple list of frames.
 
-use wal::index::{
+use wallaby_wal::index::{
     INDEX_HEADER_BYTES, REGION_BYTES, Region, append, clean_up, entries_in, frames_before,
     is_occupied, lookup, region_of_frame,
 };
-use wal::{IndexHeader, PageNumber};
+use wallaby_wal::{IndexHeader, PageNumber};
 
 use crate::memory::{Bound, bounded};
 use crate::script::Script;
@@ -103,12 +103,12 @@ fn length(model: &[u32]) -> u32 {
 pub(crate) fn samples() -> Vec<Sample> {
     let header = IndexHeader {
         change: 5,
-        order: wal::ByteOrder::Little,
-        page_size: wal::PageSize::new(4096),
+        order: wallaby_wal::ByteOrder::Little,
+        page_size: wallaby_wal::PageSize::new(4096),
         frame_max: 9,
-        page_count: wal::PageCount(4),
-        frame_checksum: wal::Checksum { s0: 1, s1: 2 },
-        salts: wal::Salts([3; 8]),
+        page_count: wallaby_wal::PageCount(4),
+        frame_checksum: wallaby_wal::Checksum { s0: 1, s1: 2 },
+        salts: wallaby_wal::Salts([3; 8]),
     };
     let copy = header.encode();
     let mut torn = [copy, copy].concat();

@@ -6,11 +6,11 @@
 
 use std::fs;
 
-use pages::{AutoVacuum, genesis_page};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode};
-use wal::index::INDEX_HEADER_BYTES;
-use wal::{
+use wallaby_pages::{AutoVacuum, genesis_page};
+use wallaby_wal::index::INDEX_HEADER_BYTES;
+use wallaby_wal::{
     ByteOrder, Checksum, End, FrameHeader, IndexHeader, PageCount, PageNumber, PageSize, Salts,
     Transactions, WalError, WalHeader,
 };

@@ -35,7 +35,9 @@ pub(super) fn batches(script: &str, batch_bytes: usize) -> Vec<Vec<String>> {
 /// Splits a script into statements. A comment stays with the statement that follows it. Trigger
 /// bodies would be split too, but Chinook has no triggers.
 fn statements(script: &str) -> Vec<&str> {
-    sql::split_at_semicolons(script).map(str::trim).collect()
+    wallaby_sql::split_at_semicolons(script)
+        .map(str::trim)
+        .collect()
 }
 
 const SCRIPT: &[u8] = include_bytes!("chinook.sql.gz");

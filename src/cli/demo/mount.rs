@@ -59,7 +59,7 @@ impl Mount {
             .stderr(File::create(log_file)?)
             .process_group(0);
         // SIGKILL, which ends the nodes of a killed demo, would leave a stale mount point.
-        platform::terminate_with_parent(&mut command);
+        wallaby_platform::terminate_with_parent(&mut command);
         let child = command.spawn()?;
         Ok(Self { child, point })
     }
@@ -69,8 +69,8 @@ impl Drop for Mount {
     fn drop(&mut self) {
         nodes::terminate(vec![&mut self.child]);
         // Only a process that was killed has not unmounted.
-        if platform::mounted_type(&self.point).is_some() {
-            let _ = platform::detach_mount(&self.point);
+        if wallaby_platform::mounted_type(&self.point).is_some() {
+            let _ = wallaby_platform::detach_mount(&self.point);
         }
     }
 }

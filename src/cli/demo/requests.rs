@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use client::{ClientError, Cluster, ClusterFlags};
 use serde_json::{Value, json};
 use ureq::http::Method;
+use wallaby_client::{ClientError, Cluster, ClusterFlags};
 
 /// The reason a request failed, or the cluster is not yet in the expected state.
 #[derive(Debug, thiserror::Error)]

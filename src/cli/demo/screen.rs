@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::io::IsTerminal;
 
-use client::output;
 use serde_json::json;
+use wallaby_client::output;
 
 /// The output of the demo.
 pub(super) struct Screen {

@@ -1,10 +1,10 @@
 //! Formats an event of the change feed as one line for a terminal.
 
-use archive::timestamp;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use wal::CommitTime;
+use wallaby_archive::timestamp;
+use wallaby_wal::CommitTime;
 
 use crate::status::text;
 

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use archive::timestamp;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use ureq::http::Method;
+use wallaby_archive::timestamp;
 
 use super::{DATABASES, fetch, path};
 use crate::archive_flags::past_time;

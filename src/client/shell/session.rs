@@ -335,9 +335,11 @@ impl Session {
             State::Open => self.run_in_transaction(Kind::Other, &statements),
             State::Autocommit => {
                 let first = statements.first().and_then(Value::as_str);
-                let mut all: Vec<Value> = match first.and_then(sql::pragma_assignment) {
+                let mut all: Vec<Value> = match first.and_then(wallaby_sql::pragma_assignment) {
                     // The server rejects such a pragma in a request without other statements.
-                    Some((name, _)) if sql::is_connection_pragma(&name) => vec![json!("SELECT 1")],
+                    Some((name, _)) if wallaby_sql::is_connection_pragma(&name) => {
+                        vec![json!("SELECT 1")]
+                    }
                     Some(_) => Vec::new(),
                     None if first.is_some_and(|sql| statement::has_verb(sql, &["VACUUM"])) => {
                         Vec::new()
@@ -497,8 +499,8 @@ impl Session {
                 excerpt: error_location::excerpt(text, message),
             }));
         }
-        if let Some((name, _)) = sql::pragma_assignment(text)
-            && sql::is_connection_pragma(&name)
+        if let Some((name, _)) = wallaby_sql::pragma_assignment(text)
+            && wallaby_sql::is_connection_pragma(&name)
         {
             self.pragmas.insert(name, json!(text));
         }
@@ -523,7 +525,7 @@ impl Session {
 }
 
 fn sets_secure_delete(text: &str) -> bool {
-    sql::pragma_assignment(text).is_some_and(|(name, _)| name == "secure_delete")
+    wallaby_sql::pragma_assignment(text).is_some_and(|(name, _)| name == "secure_delete")
 }
 
 /// Removes the results of the `count` statements that the shell put before the user's.

@@ -1,6 +1,6 @@
 //! Finds the end of a SQL statement and classifies the statement for the shell.
 
-use sql::{Token, Tokens};
+use wallaby_sql::{Token, Tokens};
 
 /// The role of a statement in a transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -26,7 +26,7 @@ const SEMICOLON: Token<'static> = Token::Symbol(b';');
 /// Splits `text` into its first statement, including the semicolon, and the remainder. Returns
 /// `None` if the statement is incomplete.
 pub(super) fn split(text: &str) -> Option<(&str, &str)> {
-    let mut segments = sql::split_at_semicolons(text);
+    let mut segments = wallaby_sql::split_at_semicolons(text);
     let first = segments.next()?;
     let mut length = first.len();
     // The body of a trigger contains semicolons, and ends with "; END;".

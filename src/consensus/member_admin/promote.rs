@@ -9,7 +9,7 @@ use crate::add_member::{change, wait_until_caught_up};
 use crate::error::MemberChangeError;
 use crate::member_admin::MemberAdmin;
 use crate::raft::membership;
-use raft_log::{Member, Role};
+use wallaby_raft_log::{Member, Role};
 
 impl MemberAdmin {
     /// Promotes the named member to a voter once it has caught up. The change continues if the

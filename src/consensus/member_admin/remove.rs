@@ -18,7 +18,7 @@ use crate::add_member::change;
 use crate::error::{MemberChangeError, ProposeError};
 use crate::member_admin::MemberAdmin;
 use crate::raft::{Raft, membership};
-use raft_log::{Member, Membership, Role};
+use wallaby_raft_log::{Member, Membership, Role};
 
 /// Waits until a node has the leader's whole log, including the entry that removes its vote.
 async fn wait_until_replicated(raft: &Raft, id: u64) {

@@ -11,7 +11,7 @@ use crate::add_member::{change, wait_until_caught_up};
 use crate::error::MemberChangeError;
 use crate::member_admin::MemberAdmin;
 use crate::raft::membership;
-use raft_log::{Member, Role};
+use wallaby_raft_log::{Member, Role};
 
 impl MemberAdmin {
     /// Adds the missing members, lets the new voters catch up, replaces the voters, and removes the

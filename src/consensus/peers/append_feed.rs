@@ -15,11 +15,11 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::append_frame;
-use raft_log::log::Log;
-use raft_log::{LeaderId, LogId, TypeConfig};
-use runtime::counters::{Counters, NodeCounter};
-use runtime::health::Health;
-use transport::FrameWriter;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{LeaderId, LogId, TypeConfig};
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::health::Health;
+use wallaby_transport::FrameWriter;
 
 /// The highest log index that the leader knows a follower is waiting to apply.
 #[derive(Clone, Default)]
@@ -170,7 +170,7 @@ mod tests {
     use openraft::EntryPayload;
 
     use super::*;
-    use raft_log::{Entry, LogId, Vote};
+    use wallaby_raft_log::{Entry, LogId, Vote};
 
     /// Far longer than any test.
     const LONG: Duration = Duration::from_secs(3600);

@@ -19,8 +19,8 @@ use bytes::{Buf as _, Bytes, TryGetError};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
-use raft_log::codec::{CodecError, decode_entry, encode_entry};
-use raft_log::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
+use wallaby_raft_log::codec::{CodecError, decode_entry, encode_entry};
+use wallaby_raft_log::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 
 /// Why an append frame could not be decoded.
 #[derive(Debug, thiserror::Error)]

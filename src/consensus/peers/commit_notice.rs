@@ -11,10 +11,10 @@ use std::time::Duration;
 use openraft::raft::AppendEntriesRequest;
 
 use super::quorum::Quorum;
-use raft_log::{TypeConfig, log_id_of};
-use store::applied_state::AppliedStateTracker;
-use store::in_flight::InFlight;
-use store::members::MembershipView;
+use wallaby_raft_log::{TypeConfig, log_id_of};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::in_flight::InFlight;
+use wallaby_store::members::MembershipView;
 
 /// Applies those rules to outgoing heartbeats and appends.
 pub(crate) struct CommitNotices {

@@ -16,7 +16,7 @@ use openraft::raft::{AppendError, AppendResult};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
-use raft_log::{LogId, TypeConfig};
+use wallaby_raft_log::{LogId, TypeConfig};
 
 /// The result of one heartbeat.
 pub(super) type HeartbeatResult = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;

@@ -37,14 +37,14 @@ use super::wire::{
     self, AppendReply, AppendStream, Heartbeat, PreVote, TransferMessage, VoteMessage, VoteResult,
     WireVote,
 };
-use raft_log::log::Log;
-use raft_log::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
-use runtime::call::{Blob, Call, CallError, call, open};
-use runtime::health::Health;
-use runtime::tasks::Tasks;
-use store::apply::SnapshotData;
-use store::hash_chain::{HashChain, HashConflict};
-use transport::{Endpoint, FrameReader, Peer, TransportError};
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
+use wallaby_runtime::call::{Blob, Call, CallError, call, open};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_store::apply::SnapshotData;
+use wallaby_store::hash_chain::{HashChain, HashConflict};
+use wallaby_transport::{Endpoint, FrameReader, Peer, TransportError};
 
 /// Validates Raft replies from peers before openraft sees them.
 pub(crate) trait ReplyValidator: Send + Sync {

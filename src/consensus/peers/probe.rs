@@ -16,12 +16,12 @@ use futures_util::future::select_all;
 use super::addresses::Addresses;
 use super::quorum::Quorum;
 use super::wire::CurrentVote;
-use mutants::Bug;
-use raft_log::log::Log;
-use raft_log::{LeaderId, LogId, Membership, Vote, log_id_of};
-use runtime::call::call;
-use store::applied_state::AppliedStateTracker;
-use transport::{Endpoint, Peer};
+use wallaby_mutants::Bug;
+use wallaby_raft_log::log::Log;
+use wallaby_raft_log::{LeaderId, LogId, Membership, Vote, log_id_of};
+use wallaby_runtime::call::call;
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_transport::{Endpoint, Peer};
 
 /// Sends the probes of one replica.
 pub(crate) struct Prober {
@@ -56,7 +56,7 @@ impl Prober {
             return false;
         };
         let needed = voters.len() / 2 + usize::from(!voters.contains(&leader.node_id));
-        let needed = needed.saturating_sub(mutants::is(Bug::ProbeOfMinority).into());
+        let needed = needed.saturating_sub(wallaby_mutants::is(Bug::ProbeOfMinority).into());
         let peers: Vec<_> = config
             .nodes()
             .filter(|(id, _)| **id != leader.node_id && voters.contains(id))
@@ -72,7 +72,7 @@ impl Prober {
         }
         let all = peers.iter().map(|(_, peer)| peer).collect();
         self.shares_heartbeats
-            && !mutants::is(Bug::LocalAnswerConfirmsRead)
+            && !wallaby_mutants::is(Bug::LocalAnswerConfirmsRead)
             && follow(all, leader, needed, timeout).await
     }
 

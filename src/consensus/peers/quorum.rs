@@ -20,8 +20,8 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
 
 use crate::raft::Raft;
-use mutants::Bug;
-use raft_log::{LeaderId, Membership};
+use wallaby_mutants::Bug;
+use wallaby_raft_log::{LeaderId, Membership};
 
 /// Why waiting for a quorum acknowledgement ended without one.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +97,7 @@ impl Quorum {
             sent_by(&state.supports, peer, leader).is_some_and(|at| at.elapsed() < lease);
         let is_renewal = matches!(state.rounds, [renewals, 0] if renewals > 0);
         drop(state);
-        if is_supported && mutants::is(Bug::LocalAnswerConfirmsRead) {
+        if is_supported && wallaby_mutants::is(Bug::LocalAnswerConfirmsRead) {
             self.acknowledged(peer, leader, Instant::now());
             return true;
         }
@@ -246,7 +246,7 @@ fn majority_time(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_log::Member;
+    use wallaby_raft_log::Member;
 
     #[test]
     fn requires_majority_of_each_voter_set() {

@@ -7,13 +7,13 @@ use openraft::errors::RaftError;
 
 use super::invalid_message::InvalidMessage;
 use super::snapshot_frame::SnapshotFrameError;
-use raft_log::TypeConfig;
-use runtime::error::Error;
-use store::disk_space::SnapshotShortage;
-use store::manifest::ManifestError;
-use store::spool::HeaderError;
-use transport::TransportError;
-use wal::PageNumber;
+use wallaby_raft_log::TypeConfig;
+use wallaby_runtime::error::Error;
+use wallaby_store::disk_space::SnapshotShortage;
+use wallaby_store::manifest::ManifestError;
+use wallaby_store::spool::HeaderError;
+use wallaby_transport::TransportError;
+use wallaby_wal::PageNumber;
 
 /// Why the leader could not send a snapshot. Raft retries the transfer.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub enum SnapshotReceiveError {
     #[error("snapshot spool is corrupt: {0}")]
     CorruptSpoolHeader(#[source] HeaderError),
     #[error("snapshot spool is corrupt: {0}")]
-    CorruptSpoolPage(#[source] pages::Error),
+    CorruptSpoolPage(#[source] wallaby_pages::Error),
     #[error("page {0} of the receiver's database is corrupt and must be sent too")]
     CorruptPage(PageNumber),
     #[error("failed to read page hashes: {0}")]

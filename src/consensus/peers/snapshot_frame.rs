@@ -27,7 +27,7 @@
 //! | acknowledged | 0 | 1 | tag | 7 |
 //! | | 1 | 8 | bytes | total size of the pages and cached replies frames so far |
 //! | manifest | 0 | 1 | tag | 4 |
-//! | | 1 | | manifest | see [`store::manifest`] |
+//! | | 1 | | manifest | see [`wallaby_store::manifest`] |
 //! | pages | 0 | 1 | tag | 5 |
 //! | | 1 | 1 | encoding | 0 raw, 1 zstd |
 //! | | 2 | 2 | reserved | zero |
@@ -43,7 +43,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::wire::{self, DecodeError, SnapshotReply};
-use wal::{PageHash, PageNumber, PageSize};
+use wallaby_wal::{PageHash, PageNumber, PageSize};
 
 /// Why a frame of a snapshot stream could not be decoded.
 #[derive(Debug, thiserror::Error)]

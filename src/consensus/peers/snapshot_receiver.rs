@@ -22,20 +22,20 @@ use tokio::sync::OwnedMutexGuard;
 use super::snapshot_error::SnapshotReceiveError;
 use super::snapshot_frame::{self as frame, Pages, ReceiverFrame, SenderFrame};
 use super::transfers::{Transfer, Transfers};
-use pages::{DiskTarget, disk_call};
-use runtime::blocking::blocking;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::error::Error;
-use store::disk_space::{DiskSpace, SnapshotShortage};
-use store::manifest::Manifest;
-use store::received_snapshot::{ReceivedSnapshot, Resumption};
-use store::reply_cache::ReplyCache;
-use store::reservation::Reservation;
-use store::snapshot::PinnedSnapshot;
-use store::spool::{INCOMING, IncomingPages};
-use store::writer_thread::WriterHandle;
-use transport::{FrameReader, FrameWriter};
-use wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber};
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::error::Error;
+use wallaby_store::disk_space::{DiskSpace, SnapshotShortage};
+use wallaby_store::manifest::Manifest;
+use wallaby_store::received_snapshot::{ReceivedSnapshot, Resumption};
+use wallaby_store::reply_cache::ReplyCache;
+use wallaby_store::reservation::Reservation;
+use wallaby_store::snapshot::PinnedSnapshot;
+use wallaby_store::spool::{INCOMING, IncomingPages};
+use wallaby_store::writer_thread::WriterHandle;
+use wallaby_transport::{FrameReader, FrameWriter};
+use wallaby_wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber};
 
 /// Receives snapshots, one at a time.
 pub struct SnapshotReceiver {

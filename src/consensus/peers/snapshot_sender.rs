@@ -16,15 +16,15 @@ use super::snapshot_frame::{self as frame, ReceiverFrame};
 use super::transfers::{Transfer, Transfers};
 use super::wire::{SnapshotStream, WireVote};
 use crate::leadership_transfer::{READER_POLL_INTERVAL, TransferHooks};
-use raft_log::Vote;
-use runtime::blocking::blocking;
-use runtime::call;
-use runtime::counters::{Counters, NodeCounter};
-use store::reply_cache::ReplyCache;
-use store::snapshot::PinnedSnapshot;
-use store::writer_thread::WriterHandle;
-use transport::{FrameReader, FrameWriter, Peer};
-use wal::{PageHash, PageNumber};
+use wallaby_raft_log::Vote;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_store::reply_cache::ReplyCache;
+use wallaby_store::snapshot::PinnedSnapshot;
+use wallaby_store::writer_thread::WriterHandle;
+use wallaby_transport::{FrameReader, FrameWriter, Peer};
+use wallaby_wal::{PageHash, PageNumber};
 
 /// Sends snapshots to peers.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use runtime::status::{CatchUp, TransferStatus};
+use wallaby_runtime::status::{CatchUp, TransferStatus};
 
 /// The snapshot transfers that this node is sending or receiving.
 #[derive(Debug, Default)]

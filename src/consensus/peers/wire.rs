@@ -6,12 +6,12 @@
 use openraft::raft::{AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 
-use raft_log::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
-use runtime::auth::Credentials;
-use runtime::call::Blob;
-pub use runtime::message::{DecodeError, decode, encode};
-use runtime::request;
-use runtime::status::CatchUp;
+use wallaby_raft_log::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::call::Blob;
+pub use wallaby_runtime::message::{DecodeError, decode, encode};
+use wallaby_runtime::request;
+use wallaby_runtime::status::CatchUp;
 
 request!(Vote, Control, VoteMessage => VoteResult);
 request!(PreVote, Control, PreVote => VoteResult);

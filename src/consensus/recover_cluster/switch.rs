@@ -25,17 +25,17 @@ use std::sync::Arc;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::{EntryPayload, RaftLogReader as _};
 
-use pages::{CheckpointRecord, StartLock};
-use raft_log::codec::{CodecError, decode_membership, encode_membership};
-use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft_log::{Entry, Membership, Payload, StoredMembership, log_id_of, position_of};
-use runtime::blocking::blocking;
-use runtime::config::DatabaseConfig;
-use runtime::error::{Error, REBUILD};
-use store::identity::{Identity, write_durably};
-use store::recovery::Recovered;
-use store::replay::READ_BYTES;
-use wal::{ClusterId, Delta, Position};
+use wallaby_pages::{CheckpointRecord, StartLock};
+use wallaby_raft_log::codec::{CodecError, decode_membership, encode_membership};
+use wallaby_raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use wallaby_raft_log::{Entry, Membership, Payload, StoredMembership, log_id_of, position_of};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_store::identity::{Identity, write_durably};
+use wallaby_store::recovery::Recovered;
+use wallaby_store::replay::READ_BYTES;
+use wallaby_wal::{ClusterId, Delta, Position};
 
 /// The recovery record: a switch from one cluster id to another.
 #[derive(Clone, Debug, PartialEq)]
@@ -381,8 +381,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use raft_log::{Member, Role};
-    use store::identity::random_u64;
+    use wallaby_raft_log::{Member, Role};
+    use wallaby_store::identity::random_u64;
 
     fn example() -> Switch {
         let member = Member {

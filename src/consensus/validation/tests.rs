@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::*;
-use raft_log::{Member, Payload};
-use wal::{
+use wallaby_raft_log::{Member, Payload};
+use wallaby_wal::{
     Chunk, CommitTime, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageNumber,
     PageSize,
 };

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::ed25519;
 use crate::record::DatabaseId;
-use runtime::auth::{Permission, SessionLevel, SessionOptions};
+use wallaby_runtime::auth::{Permission, SessionLevel, SessionOptions};
 
 /// What a token allows on its database.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]

@@ -12,8 +12,8 @@ use super::tables::{Tables, unavailable};
 use crate::catalog::{Catalog, Records};
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use replica::Database;
-use transport::{BoxFuture, Endpoint, GroupId};
+use wallaby_replica::Database;
+use wallaby_transport::{BoxFuture, Endpoint, GroupId};
 
 /// The only writer of the [`Catalog`] in memory, to which it dereferences for reading.
 pub(crate) struct CatalogStore {

@@ -9,12 +9,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::error::{DatabaseError, Result};
 use crate::record::{DatabaseId, DatabaseRecord};
-use replica::Database;
-use runtime::blocking::blocking;
-use runtime::requests::{Level, RequestError, SqlRequest};
-use sql::{Parameter, RequestKind, RqliteProgram};
-use sql::{Statement, StatementResult, Value};
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest};
+use wallaby_sql::{Parameter, RequestKind, RqliteProgram};
+use wallaby_sql::{Statement, StatementResult, Value};
+use wallaby_transport::GroupId;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS catalog(version INTEGER NOT NULL, token_secret BLOB NOT NULL);
@@ -356,12 +356,12 @@ pub(crate) async fn read_file(path: PathBuf) -> Result<(Vec<DatabaseRecord>, Vec
         Ok(DatabaseRecord { version, ..record })
     };
     blocking(move || {
-        let rows = sql::query_file(&path, query).map_err(DatabaseError::unavailable)?;
+        let rows = wallaby_sql::query_file(&path, query).map_err(DatabaseError::unavailable)?;
         let records = rows.iter().map(parse).collect::<Result<_>>()?;
         let query = "SELECT json_array(hex(secret), expires_at, hex(token_secret))
             FROM retired, catalog";
         // The table exists only after the first rotation.
-        let rows = sql::query_file(&path, query).unwrap_or_default();
+        let rows = wallaby_sql::query_file(&path, query).unwrap_or_default();
         let rotations = rows.iter().filter_map(|row| serde_json::from_str(row).ok());
         Ok((records, rotations.collect()))
     })

@@ -24,9 +24,9 @@ use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison;
 use crate::recovery::restorer::check_time;
 use crate::recovery::survivors::Survivors;
-use replica::Database;
-use runtime::requests::RequestError;
-use transport::{BoxFuture, GroupId};
+use wallaby_replica::Database;
+use wallaby_runtime::requests::RequestError;
+use wallaby_transport::{BoxFuture, GroupId};
 
 /// What a new database starts with.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -341,7 +341,7 @@ impl DatabasesAdmin {
         if settings.catalog.is_none() {
             // The first named database creates the first key.
             return Ok(());
-        } else if grace.is_some() && settings.cluster_version < wal::ClusterVersion::V0_5 {
+        } else if grace.is_some() && settings.cluster_version < wallaby_wal::ClusterVersion::V0_5 {
             let reason = "a grace period needs a finalized upgrade; run `wallaby members finalize`";
             return Err(DatabaseError::Invalid(reason.to_owned()));
         }

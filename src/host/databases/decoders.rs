@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::lifecycle::sleep::{Answer, Decision, Proposal};
 use crate::peers::messages::{Evidence, Report, Request, Survivor, decode, encode};
 use crate::statistics::Listing;
-use replica::decoders::{AnyError, Decoder};
+use wallaby_replica::decoders::{AnyError, Decoder};
 
 /// The decoders of the messages between hosts. The names are also file names in the fuzz corpus.
 pub const DECODERS: [(&str, Decoder); 10] = [

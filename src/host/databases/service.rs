@@ -47,11 +47,11 @@ use crate::recovery::restorer::Restorer;
 use crate::recovery::survivors::Survivors;
 use crate::registry::Registry;
 use crate::statistics::NodeStatistics;
-use replica::host_heartbeats::{self, HostHeartbeats};
-use replica::{Database, Resources};
-use runtime::blocking::blocking;
-use runtime::tasks::Tasks;
-use transport::{BoxFuture, FrameReader, FrameWriter, GroupId, Handler, PeerReplica};
+use wallaby_replica::host_heartbeats::{self, HostHeartbeats};
+use wallaby_replica::{Database, Resources};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::{BoxFuture, FrameReader, FrameWriter, GroupId, Handler, PeerReplica};
 
 impl Databases {
     /// Starts serving other hosts. The background tasks wait until the cluster has a catalog. The

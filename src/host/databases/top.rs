@@ -14,9 +14,9 @@ use crate::error::Result;
 use crate::peers::messages::Statistics;
 use crate::peers::nodes::Nodes;
 use crate::statistics::{Listing, NodeStatistics, StatisticsAction, StatisticsScope};
-use runtime::auth::UserDatabases;
-use runtime::blocking::blocking;
-use sql::StatementTotals;
+use wallaby_runtime::auth::UserDatabases;
+use wallaby_runtime::blocking::blocking;
+use wallaby_sql::StatementTotals;
 
 /// The statement statistics of the cluster.
 #[derive(Debug, Default)]

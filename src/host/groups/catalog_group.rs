@@ -28,11 +28,11 @@ use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey, Source};
 use crate::recovery::comparison::{Choice, choose, has_archived_databases};
 use crate::recovery::survivors::Survivors;
-use replica::Database;
-use runtime::requests::RequestError;
-use runtime::tasks::Tasks;
-use transport::GroupId;
-use wal::{CatalogLocation, ClusterId};
+use wallaby_replica::Database;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::GroupId;
+use wallaby_wal::{CatalogLocation, ClusterId};
 
 /// Bootstraps the catalog, one attempt at a time.
 pub(crate) struct CatalogBootstrapper {

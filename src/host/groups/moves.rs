@@ -16,8 +16,8 @@ use crate::lifecycle::table::ReplicaTable;
 use crate::peers::messages::{Flush, Prepare, Purpose};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use runtime::requests::RequestError;
-use runtime::status::MemberStatus;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::MemberStatus;
 
 /// Creates the replicas of a group's new members, and changes the membership.
 pub(crate) struct Mover {

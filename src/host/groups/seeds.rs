@@ -20,10 +20,10 @@ use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::recovery::adoption::{Adopter, Findings, merge};
 use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison::OPTIONAL_STORE_TIMEOUT;
-use replica::{BackupFormat, BackupRequest, Database};
-use runtime::blocking::blocking;
-use transport::GroupId;
-use wal::{ClusterId, RestoredFrom, Settings};
+use wallaby_replica::{BackupFormat, BackupRequest, Database};
+use wallaby_runtime::blocking::blocking;
+use wallaby_transport::GroupId;
+use wallaby_wal::{ClusterId, RestoredFrom, Settings};
 
 /// A SQLite file, and the settings that belong to it.
 type Data = (PathBuf, Option<Settings>);
@@ -175,7 +175,8 @@ impl Seeds {
 
     async fn check_space_for_salvage(&self, old: GroupId, dir: &Path) -> Result<()> {
         let (original, dir) = (self.opener.config_of(old).data_dir, dir.to_owned());
-        let checked = blocking(move || platform::check_free_space(&dir, bytes_of(&original))).await;
+        let checked =
+            blocking(move || wallaby_platform::check_free_space(&dir, bytes_of(&original))).await;
         checked.map_err(|error| {
             DatabaseError::Invalid(format!(
                 "the replica on node {} is unchanged, but {error}, and repeat the recovery",
@@ -197,7 +198,7 @@ impl Seeds {
             copy_all(&original, &config.data_dir).map_err(|error| failed(&error))?;
             drop(lock);
             let (file, mut settings) =
-                replica::salvage(config, old.id).map_err(|error| failed(&error))?;
+                wallaby_replica::salvage(config, old.id).map_err(|error| failed(&error))?;
             settings.restored_from = Some(RestoredFrom {
                 cluster: ClusterId(old.id.0),
                 commit: None,

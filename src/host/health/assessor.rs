@@ -22,13 +22,13 @@ use crate::maintenance::reviews::Reviewer;
 use crate::peers::messages::{DatabaseProblem, Evidence, GetEvidence};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
-use mutants::Bug;
-use replica::Database;
-use runtime::checks::{Check, Problem};
-use runtime::health_report::ClusterHealth;
-use runtime::promises::{Promise, Verdict};
-use runtime::timers::wait_for_multiple;
-use transport::GroupId;
+use wallaby_mutants::Bug;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::promises::{Promise, Verdict};
+use wallaby_runtime::timers::wait_for_multiple;
+use wallaby_transport::GroupId;
 
 /// Gathers the evidence, and has it judged.
 pub(crate) struct Assessor {
@@ -143,7 +143,7 @@ impl Assessor {
             let clean = clean_databases(&checks, &records, &evidence);
             self.add_missing_archives(&mut checks, clean).await;
         }
-        if mutants::is(Bug::DiskProblemIgnored) {
+        if wallaby_mutants::is(Bug::DiskProblemIgnored) {
             checks
                 .findings
                 .retain(|finding| !finding.check.name().starts_with("disk_"));

@@ -8,10 +8,10 @@ use crate::maintenance::reviews::differing_views;
 use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseId, DatabaseRecord};
-use runtime::auth::REJECTED;
-use runtime::checks::{Check, Problem, Severity, Topic};
-use runtime::health_report::{ClusterHealth, ScrubAges};
-use runtime::promises::Promise;
+use wallaby_runtime::auth::REJECTED;
+use wallaby_runtime::checks::{Check, Problem, Severity, Topic};
+use wallaby_runtime::health_report::{ClusterHealth, ScrubAges};
+use wallaby_runtime::promises::Promise;
 
 /// Adds the evidence of the nodes to the `checks` of the default database. The nodes may not have
 /// recorded the `recent` problems yet.

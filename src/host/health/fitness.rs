@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::peers::evidence::{Indexes, RECENT, ReplicaEvidence};
 use crate::peers::messages::Evidence;
 use crate::peers::nodes::NodeList;
-use mutants::Bug;
-use runtime::checks::Effect;
-use runtime::health_report::ClusterHealth;
-use runtime::promises::Verdict;
-use transport::GroupId;
+use wallaby_mutants::Bug;
+use wallaby_runtime::checks::Effect;
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::promises::Verdict;
+use wallaby_transport::GroupId;
 
 /// Whether a replica can be counted on, from best to worst.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -198,7 +198,9 @@ impl<'a> Survey<'a> {
         raft_id: Option<u64>,
     ) -> Fitness {
         let of_replica = match self.evidence.get(name) {
-            _ if subject.can_sleep && mutants::is(Bug::LostReplicaCounted) => Fitness::Complete,
+            _ if subject.can_sleep && wallaby_mutants::is(Bug::LostReplicaCounted) => {
+                Fitness::Complete
+            }
             None if self.nodes.0.contains_key(name) => Fitness::Unknown,
             None => Fitness::Lost,
             Some(node) if node.report.broken.contains(&subject.group) => Fitness::Lost,

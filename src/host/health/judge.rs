@@ -11,11 +11,11 @@ use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use crate::peers::evidence::RECENT;
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseRecord, DatabaseState};
-use mutants::Bug;
-use runtime::checks::{Check, Effect, Problem};
-use runtime::health_report::{ClusterHealth, PendingCheck};
-use runtime::promises::{Capacity, Judgement, Promise, Verdict};
-use transport::GroupId;
+use wallaby_mutants::Bug;
+use wallaby_runtime::checks::{Check, Effect, Problem};
+use wallaby_runtime::health_report::{ClusterHealth, PendingCheck};
+use wallaby_runtime::promises::{Capacity, Judgement, Promise, Verdict};
+use wallaby_transport::GroupId;
 
 /// What the operator has asked of the cluster.
 pub(super) struct Intent {
@@ -179,7 +179,7 @@ impl<'a> Judge<'a> {
         };
         let replicas = self.survey.examine(&subject);
         self.judge_group(subject.name, &replicas, self.intent.size);
-        if group == GroupId::DEFAULT || !mutants::is(Bug::UnarchivedCommitsIgnored) {
+        if group == GroupId::DEFAULT || !wallaby_mutants::is(Bug::UnarchivedCommitsIgnored) {
             self.judge_archive(subject.name, &replicas);
         }
     }
@@ -205,7 +205,7 @@ impl<'a> Judge<'a> {
         let is_new = now
             .duration_since(record.created_at)
             .is_ok_and(|age| age < RECENT);
-        if !is_deleted && !is_new && !mutants::is(Bug::UnarchivedCommitsIgnored) {
+        if !is_deleted && !is_new && !wallaby_mutants::is(Bug::UnarchivedCommitsIgnored) {
             self.judge_archive(name, &replicas);
         }
         if let Some(failure) = record

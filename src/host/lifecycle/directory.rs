@@ -22,8 +22,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::peers::messages::{ReplicaRecord, decode, encode};
 use crate::record::{DatabaseRecord, GroupKey};
-use pages::{DiskTarget, disk_call};
-use transport::GroupId;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_transport::GroupId;
 
 /// The directory of the named databases, which exists only once there is one.
 #[derive(Clone)]
@@ -43,19 +43,19 @@ impl Directory {
     pub(crate) fn has_replica(&self, id: GroupId) -> io::Result<bool> {
         let has_log = names(&self.replica(id).join("log"))?
             .iter()
-            .any(|name| replica::SegmentName::parse(name).is_some());
-        Ok(has_log && fs::exists(self.replica(id).join(replica::files::IDENTITY))?)
+            .any(|name| wallaby_replica::SegmentName::parse(name).is_some());
+        Ok(has_log && fs::exists(self.replica(id).join(wallaby_replica::files::IDENTITY))?)
     }
 
     /// Whether a replica that has had a database is known to lack one of its files.
     pub(crate) fn has_lost_files(&self, id: GroupId) -> bool {
-        let database = fs::exists(self.replica(id).join(pages::StartLock::FILE_NAME));
+        let database = fs::exists(self.replica(id).join(wallaby_pages::StartLock::FILE_NAME));
         matches!(database, Ok(false)) || matches!(self.has_replica(id), Ok(false))
     }
 
     /// The size of a closed replica's database. It is unknown if a crash has left a WAL behind.
     pub(crate) fn database_bytes(&self, id: GroupId) -> Option<u64> {
-        let path = self.replica(id).join(pages::StartLock::FILE_NAME);
+        let path = self.replica(id).join(wallaby_pages::StartLock::FILE_NAME);
         let bytes = fs::metadata(&path).ok()?.len();
         let wal_bytes = fs::metadata(path.with_extension("sqlite-wal")).map_or(0, |wal| wal.len());
         (wal_bytes == 0).then_some(bytes)
@@ -125,7 +125,7 @@ impl Directory {
         let old = self.trash(id)?;
         disk_call(DiskTarget::Directory, || fs::create_dir(self.replica(id)))?;
         if let Some(old) = old {
-            replica::seed_spool(&self.replica(id), &old);
+            wallaby_replica::seed_spool(&self.replica(id), &old);
         }
         sync(&self.0)
     }
@@ -187,13 +187,13 @@ impl Directory {
         if dir.exists() && self.finding(key).is_none() {
             // A disk that rejects the mark also rejects the finding, which logs its failure.
             drop(self.mark_dirty(key));
-            replica::scrub_files::record_finding(&dir, finding);
+            wallaby_replica::scrub_files::record_finding(&dir, finding);
         }
     }
 
     /// The corruption in a replica that awaits its repair.
     pub(crate) fn finding(&self, key: GroupKey) -> Option<String> {
-        replica::scrub_files::finding(&self.replica(key.id))
+        wallaby_replica::scrub_files::finding(&self.replica(key.id))
     }
 
     /// Marks `groups` as dirty if `-archive` has changed since they closed, so that each wakes

@@ -19,7 +19,7 @@ use crate::error::{DatabaseError, Result};
 use crate::peers::messages::{Await, Purpose, Wake};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, GroupKey};
-use runtime::tasks::Tasks;
+use wallaby_runtime::tasks::Tasks;
 
 /// What the actions need. The driver has no state of its own.
 pub(crate) struct Driver {

@@ -13,10 +13,10 @@ use crate::catalog::store::CatalogStore;
 use crate::peers::evidence::{History, RECENT, ReplicaEvidence};
 use crate::peers::messages::DatabaseProblem;
 use crate::record::GroupKey;
-use replica::Database;
-use runtime::checks::{Check, Effect, Problem, Topic};
-use runtime::health_report::{ClusterHealth, Finding};
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::{Check, Effect, Problem, Topic};
+use wallaby_runtime::health_report::{ClusterHealth, Finding};
+use wallaby_transport::GroupId;
 
 /// What the status needs to know about the replicas of this node, besides their states.
 pub(crate) struct Inventory {

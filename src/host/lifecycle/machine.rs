@@ -50,7 +50,7 @@ use std::time::{Duration, Instant};
 use super::eviction::{self, Activity, AwakeReason, Demand, Policy, SleepReason, Usage, UsageLog};
 use crate::peers::messages::Purpose;
 use crate::record::{DatabaseId, GroupKey};
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 /// The stage of a replica's life. `Opening` to `Closing` count toward `-database-max-open`.
 #[derive(Clone, Copy, Debug)]
@@ -383,7 +383,7 @@ impl Machine {
                 },
                 Event::Awaited,
             ) => {
-                *may_use_reserve |= !mutants::is(Bug::ReserveWithheld);
+                *may_use_reserve |= !wallaby_mutants::is(Bug::ReserveWithheld);
             }
             (State::Opening(_), Event::Opened) => {
                 self.set_condition(key, self.condition(key).min(Condition::Dirty), now);
@@ -472,7 +472,7 @@ impl Machine {
         mut condition: Condition,
         found: Condition,
     ) -> State {
-        if !mutants::is(Bug::FailedCloseIgnored) {
+        if !wallaby_mutants::is(Bug::FailedCloseIgnored) {
             condition = condition.max(found);
         }
         self.back_off(now, key, condition);
@@ -496,7 +496,7 @@ impl Machine {
                 entry.is_waking_group = false;
                 self.reject(key, entry, Rejection::Asleep, |need| need == Need::Proposal);
                 if self.condition(key) == Condition::Broken
-                    && !mutants::is(Bug::MissingReplicaRecreated)
+                    && !wallaby_mutants::is(Bug::MissingReplicaRecreated)
                 {
                     let fails = |need: Need| need.if_broken() == Some(IfBroken::Fail);
                     self.reject(key, entry, Rejection::Broken, fails);
@@ -847,7 +847,7 @@ impl Entry {
 fn condition_after(event: Event) -> Condition {
     match event {
         Event::Agreed(condition) => condition,
-        Event::Failed if !mutants::is(Bug::FailedReplicaTrusted) => Condition::Suspect,
+        Event::Failed if !wallaby_mutants::is(Bug::FailedReplicaTrusted) => Condition::Suspect,
         _ => Condition::Dirty,
     }
 }

@@ -12,9 +12,9 @@ use super::eviction::{Activity, AwakeReason, Policy, Usage};
 use crate::operations::Jobs;
 use crate::peers::messages::Purpose;
 use crate::record::GroupKey;
-use pages::Shortage;
-use replica::Database;
-use sql::watchdog::busy_for;
+use wallaby_pages::Shortage;
+use wallaby_replica::Database;
+use wallaby_sql::watchdog::busy_for;
 
 /// A replica from its opening until it sleeps, fails for good or is removed.
 pub(crate) struct OpenReplica {

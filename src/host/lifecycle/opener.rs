@@ -23,17 +23,17 @@ use crate::record::{DatabaseId, GroupKey};
 use crate::registry::Registry;
 use crate::sizing;
 use crate::statistics::NodeStatistics;
-use mutants::Bug;
-use pages::Tenant;
-use replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
-use runtime::authorizer::Authorizer;
-use runtime::blocking::blocking;
-use runtime::checks::{Check, Problem};
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::counters::NodeCounter;
-use runtime::error::Error;
-use runtime::health_report::BackupSettings;
-use transport::GroupId;
+use wallaby_mutants::Bug;
+use wallaby_pages::Tenant;
+use wallaby_replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
+use wallaby_runtime::authorizer::Authorizer;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health_report::BackupSettings;
+use wallaby_transport::GroupId;
 
 /// Opens and closes every replica except that of the default database.
 pub(crate) struct Opener {
@@ -135,7 +135,8 @@ impl Opener {
         if_broken: IfBroken,
     ) -> Result<Database, Condition> {
         let mut opened = self.open_slot(key, false).await;
-        let replaces = if_broken == IfBroken::Replace || mutants::is(Bug::MissingReplicaRecreated);
+        let replaces =
+            if_broken == IfBroken::Replace || wallaby_mutants::is(Bug::MissingReplicaRecreated);
         // Nothing would remove a replica that a late request creates after its tombstone is gone.
         let is_new = replaces
             && opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt)
@@ -219,7 +220,7 @@ impl Opener {
         let mut config = self.config_of(key.id);
         if key.uuid == DatabaseId::CATALOG {
             // `-http-max-response` limits clients, and must not keep the host from its records.
-            config.result_bytes_max = sql::Limits::default().result_bytes_max;
+            config.result_bytes_max = wallaby_sql::Limits::default().result_bytes_max;
         }
         self.registry
             .open(key.id, &self.node, &config, &resources)
@@ -312,7 +313,7 @@ impl Opener {
     /// Closes the replica, and moves it to the trash or, if it `is_purged`, deletes it.
     pub(crate) async fn remove(&self, key: GroupKey, is_purged: bool) -> Result<()> {
         if let Some(replica) = self.table.get(key)
-            && sql::watchdog::runaways()
+            && wallaby_sql::watchdog::runaways()
                 .iter()
                 .any(|runaway| runaway.tenant == *replica.database().tenant())
         {

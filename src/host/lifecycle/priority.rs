@@ -12,11 +12,11 @@ use futures_util::{StreamExt as _, stream};
 
 use super::table::ReplicaTable;
 use crate::peers::nodes::{NodeList, Nodes};
-use replica::Database;
-use runtime::checks::{Check, Severity};
-use runtime::requests::RequestError;
-use runtime::timers::Timer;
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::{Check, Severity};
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::timers::Timer;
+use wallaby_transport::GroupId;
 
 /// Runs until the host closes.
 pub(crate) async fn follow(default: Database, nodes: Arc<Nodes>, table: Arc<ReplicaTable>) {

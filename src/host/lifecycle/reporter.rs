@@ -21,13 +21,13 @@ use crate::peers::evidence::{History, RECENT};
 use crate::peers::messages::{CrossCheck, Evidence, GetEvidence, Report};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey};
-use replica::Database;
-use runtime::auth::CredentialStore;
-use runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
-use runtime::logins::Logins;
-use runtime::mounts::MountsStatus;
-use runtime::timers::Timer;
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::auth::CredentialStore;
+use wallaby_runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
+use wallaby_runtime::logins::Logins;
+use wallaby_runtime::mounts::MountsStatus;
+use wallaby_runtime::timers::Timer;
+use wallaby_transport::GroupId;
 
 /// The source of this node's [`Report`] and [`Evidence`].
 pub(crate) struct Reporter {

@@ -15,9 +15,9 @@ use crate::catalog::store::CatalogStore;
 use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
-use replica::{Database, ScrubError, ScrubMode};
-use runtime::blocking::blocking;
-use runtime::checks::Problem;
+use wallaby_replica::{Database, ScrubError, ScrubMode};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::Problem;
 
 /// Runs until the host closes.
 pub(crate) async fn scan(
@@ -37,7 +37,10 @@ pub(crate) async fn scan(
         // A copy that still replays its log does not list every replica that this node needs.
         let mut has_caught_up =
             is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
-        let marker = default.config().data_dir.join(replica::files::REJOINED);
+        let marker = default
+            .config()
+            .data_dir
+            .join(wallaby_replica::files::REJOINED);
         let rejoined = blocking(|| Some(marker).filter(|marker| marker.exists())).await;
         if rejoined.is_some() {
             is_confirmed = false;

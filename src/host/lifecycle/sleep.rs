@@ -32,9 +32,9 @@ use crate::catalog::store::CatalogStore;
 use crate::peers::messages::{Displace, Evict, HOSTS, decode, encode};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
-use mutants::Bug;
-use replica::Database;
-use transport::{FrameReader, FrameWriter, Priority};
+use wallaby_mutants::Bug;
+use wallaby_replica::Database;
+use wallaby_transport::{FrameReader, FrameWriter, Priority};
 
 /// The leader's proposal that its group sleeps, which is the first message of the stream.
 #[derive(Clone, Copy, Deserialize, Serialize)]
@@ -206,7 +206,7 @@ impl Sleep {
                 .record_checks(key, database.monitor().health());
         }
         Decision {
-            is_clean: (have_all || mutants::is(Bug::LaggingReplicaForgotten))
+            is_clean: (have_all || wallaby_mutants::is(Bug::LaggingReplicaForgotten))
                 && replica.is_drained()
                 && self.has_listed_voters(replica)
                 && !self.inventory.has_problem(key),

@@ -19,10 +19,10 @@ use crate::peers::messages::{Purpose, Scrub, ScrubOutcome, Scrubbed};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
 use crate::registry::Registry;
-use pages::{DiskTarget, disk_call};
-use replica::scrub_files::{self, Depth};
-use replica::{Database, ScrubError, ScrubMode, describe_corruption};
-use runtime::blocking::blocking;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_replica::scrub_files::{self, Depth};
+use wallaby_replica::{Database, ScrubError, ScrubMode, describe_corruption};
+use wallaby_runtime::blocking::blocking;
 
 /// Scrubs the replicas of this node.
 pub(crate) struct LocalScrub {
@@ -71,7 +71,7 @@ impl LocalScrub {
         };
         let hung = async {
             while !self.registry.slots().iter().any(|slot| slot.is_disk_hung()) {
-                sleep(replica::DISK_WATCH_INTERVAL).await;
+                sleep(wallaby_replica::DISK_WATCH_INTERVAL).await;
             }
         };
         let outcome = tokio::select! {

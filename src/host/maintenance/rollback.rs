@@ -21,12 +21,12 @@ use crate::operations::{Commit, Operations};
 use crate::peers::messages::{CompareSleepers, HOSTS, Review};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
-use pages::{CheckpointRecord, DiskTarget, disk_call};
-use replica::scrub_files;
-use runtime::blocking::blocking;
-use transport::ProtocolVersion;
-use wal::ClusterId;
-use wal::ClusterVersion::V0_5;
+use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
+use wallaby_replica::scrub_files;
+use wallaby_runtime::blocking::blocking;
+use wallaby_transport::ProtocolVersion;
+use wallaby_wal::ClusterId;
+use wallaby_wal::ClusterVersion::V0_5;
 
 /// Compares this node's sleeping replicas with the other copies of their databases.
 pub(crate) struct RollbackCheck {
@@ -137,7 +137,9 @@ impl RollbackCheck {
             }
             tracing::warn!(group = %key.id, "giving up a replica that lacks acknowledged commits");
             // If this fails, the next start finds the difference again.
-            drop(std::fs::remove_file(dir.join(replica::files::IDENTITY)));
+            drop(std::fs::remove_file(
+                dir.join(wallaby_replica::files::IDENTITY),
+            ));
             table.handle(key, Event::Scanned(Condition::Broken));
         };
         blocking(move || disk_call(DiskTarget::Directory, give_up)).await;

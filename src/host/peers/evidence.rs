@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use replica::Database;
+use wallaby_replica::Database;
 
 /// How long evidence stays valid. The promises allow 10 s, which includes asking and answering.
 pub(crate) const RECENT: Duration = Duration::from_secs(8);

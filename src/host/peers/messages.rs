@@ -17,12 +17,14 @@ use crate::operations::ArchiveView;
 use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
-use runtime::auth::PasswordProbe;
-use runtime::checks::{Effect, Problem, Topic};
-use runtime::health_report::{Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges};
-use runtime::mounts::MountsStatus;
-use runtime::promises::Capacity;
-use transport::{GroupId, Priority};
+use wallaby_runtime::auth::PasswordProbe;
+use wallaby_runtime::checks::{Effect, Problem, Topic};
+use wallaby_runtime::health_report::{
+    Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges,
+};
+use wallaby_runtime::mounts::MountsStatus;
+use wallaby_runtime::promises::Capacity;
+use wallaby_transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
 /// The timeout of a request that copies a whole database. If the peer stops, the request fails much
@@ -298,7 +300,7 @@ pub(crate) struct Survivor {
     pub(crate) has_quorum: bool,
     /// Set if only the database file is left. Its positions are then lower bounds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) file: Option<replica::Reach>,
+    pub(crate) file: Option<wallaby_replica::Reach>,
     /// `None` if the replica has no commit, or its log was purged while it was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) history: Option<History>,

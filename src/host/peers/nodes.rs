@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use super::messages::{Call, GetReport, HOSTS, Report, decode, encode};
 use crate::error::{DatabaseError, Result};
 use crate::record::DatabaseId;
-use replica::Database;
-use runtime::status::{MemberRole, MemberStatus};
-use transport::GroupId;
-use transport::{Endpoint, Peer};
+use wallaby_replica::Database;
+use wallaby_runtime::status::{MemberRole, MemberStatus};
+use wallaby_transport::GroupId;
+use wallaby_transport::{Endpoint, Peer};
 
 /// A member of the cluster.
 #[derive(Clone)]
@@ -255,7 +255,7 @@ impl Nodes {
         name: &str,
         request: &C,
         timeout: Duration,
-        local: transport::BoxFuture<'_, Result<C::Response>>,
+        local: wallaby_transport::BoxFuture<'_, Result<C::Response>>,
     ) -> Result<C::Response> {
         if name != self.own {
             return self.call(name, request, timeout).await;

@@ -14,7 +14,7 @@ use crate::error::{DatabaseError, Result};
 use crate::operations::{ArchivedCopy, Commit, Operations};
 use crate::peers::messages::{Examine, History, RecoverFrom, Survivor};
 use crate::record::{DatabaseId, GroupKey, Source};
-use replica::Reach;
+use wallaby_replica::Reach;
 
 /// The copy that a recovery starts from.
 pub(crate) struct Choice {

@@ -18,11 +18,11 @@ use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Download, Operations};
 use crate::peers::messages::{COPY_TIMEOUT, Purpose, Restore, RestoreOutcome, RestorePoint};
 use crate::peers::nodes::Nodes;
-use replica::Database;
-use runtime::blocking::blocking;
-use runtime::requests::RequestError;
-use runtime::tasks::Tasks;
-use transport::GroupId;
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::GroupId;
 
 /// Finds the leader for a restore, and performs the restores of the databases that this node leads.
 pub(crate) struct Restorer {

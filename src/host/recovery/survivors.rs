@@ -15,11 +15,11 @@ use crate::operations::Commit;
 use crate::peers::messages::{COPY_TIMEOUT, Examine, HasReplica, History, Survivor};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
-use pages::Salvage;
-use replica::{Database, Reach};
-use runtime::blocking::blocking;
-use runtime::requests::RequestError;
-use wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
+use wallaby_pages::Salvage;
+use wallaby_replica::{Database, Reach};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::requests::RequestError;
+use wallaby_wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
 
 /// Inspects the replicas of a group, on this node and on the others.
 pub(crate) struct Survivors {
@@ -198,7 +198,7 @@ impl Survivors {
             Salvage::read(&dir).map(|file| file.and_then(describe))
         });
         let last = match read.await {
-            Err(pages::Error::Corrupt { .. }) => None,
+            Err(wallaby_pages::Error::Corrupt { .. }) => None,
             read => read.map_err(DatabaseError::unavailable)?,
         };
         Ok(last.map(|((at, hash), file)| {

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
-use runtime::auth::Credentials;
+use wallaby_runtime::auth::Credentials;
 
 /// Returns the credentials of a request, or `None` if the header is missing or malformed.
 pub(crate) fn credentials(headers: &HeaderMap) -> Option<Credentials> {

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 
-use runtime::auth::Credentials;
+use wallaby_runtime::auth::Credentials;
 
 use crate::auth::basic;
 
@@ -21,7 +21,7 @@ pub(crate) fn credentials(headers: &HeaderMap, accepts_password: bool) -> Option
     if !scheme.eq_ignore_ascii_case("bearer") {
         return basic::credentials(headers);
     }
-    if host::is_token(token) {
+    if wallaby_host::is_token(token) {
         return Some(Credentials {
             username: String::new(),
             password: token.to_owned(),

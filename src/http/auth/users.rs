@@ -40,12 +40,12 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, error::Category};
 
-use runtime::auth::{
+use wallaby_runtime::auth::{
     CredentialStore, Credentials, PasswordCheck, PasswordProbe, Permission, REJECTED, SessionLevel,
     SessionOptions, UserDatabases,
 };
-use runtime::unknown_field::UnknownField;
-use transport::FileWatcher;
+use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_transport::FileWatcher;
 
 use crate::auth::password::{Hash, PasswordError};
 use crate::encoding::duration;
@@ -590,7 +590,7 @@ impl Grant {
         let names = names.map(BTreeSet::<String>::deserialize).transpose();
         let is_valid = |name: &String| {
             [ALL_DATABASES, UserDatabases::DEFAULT_NAME].contains(&name.as_str())
-                || name.parse::<host::DatabaseName>().is_ok()
+                || name.parse::<wallaby_host::DatabaseName>().is_ok()
         };
         let databases = match names.map_err(|_| EntryError::InvalidDatabases)? {
             None if permissions.0 == Permissions::ALL.0 => UserDatabases::All,

@@ -1,8 +1,8 @@
 //! The embedded manual (`src/manual`) and its HTML rendering for the console.
 
 use pulldown_cmark::{Alignment, CowStr, Event, Options, Parser, Tag, html};
-use runtime::blocking::blocking;
 use tokio::sync::Mutex;
+use wallaby_runtime::blocking::blocking;
 
 use crate::console::search::{SearchError, search_manual};
 use crate::console::topics;

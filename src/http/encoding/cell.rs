@@ -18,7 +18,7 @@
 //! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
 //! three rules off, and writes infinity as `1e999`.
 
-use sql::{Rows, ValueRef};
+use wallaby_sql::{Rows, ValueRef};
 
 use crate::encoding::rows::{ByteEncoding, LongValue, RowFormat};
 use crate::encoding::{date, json};

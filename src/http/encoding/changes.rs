@@ -12,8 +12,8 @@
 use std::fmt;
 use std::io::Write as _;
 
-use runtime::changes::{ChangeEvent, FeedPosition};
-use sql::{Change, RowImage, TableLayout, Value};
+use wallaby_runtime::changes::{ChangeEvent, FeedPosition};
+use wallaby_sql::{Change, RowImage, TableLayout, Value};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

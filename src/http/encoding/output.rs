@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::{io, mem};
 
-use sql::{PackedRows, decode_row};
+use wallaby_sql::{PackedRows, decode_row};
 
 use crate::encoding::json::{self, Indenter};
 use crate::encoding::rows::{ByteEncoding, CHUNK_BYTES, RowFormat, RowProgress};

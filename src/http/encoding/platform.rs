@@ -10,10 +10,10 @@ use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
-use archive::timestamp;
-use host::{DatabaseError, RecoverFrom, RestorePoint, Seed, TokenAccess};
-use runtime::auth::{SessionLevel, SessionOptions};
-use transport::GroupId;
+use wallaby_archive::timestamp;
+use wallaby_host::{DatabaseError, RecoverFrom, RestorePoint, Seed, TokenAccess};
+use wallaby_runtime::auth::{SessionLevel, SessionOptions};
+use wallaby_transport::GroupId;
 
 use crate::encoding::duration;
 
@@ -89,19 +89,19 @@ fn time(text: &str) -> Result<SystemTime, DatabaseError> {
     time.ok_or_else(|| invalid("timestamp", text, "a time like 2026-01-31T12:00:00Z"))
 }
 
-pub(crate) fn configuration(body: &[u8]) -> Result<host::Configuration, DatabaseError> {
+pub(crate) fn configuration(body: &[u8]) -> Result<wallaby_host::Configuration, DatabaseError> {
     let Configuration {
         size_limit,
         delete_protection,
         block_writes,
     } = parse(body)?;
-    let change = host::Configuration {
+    let change = wallaby_host::Configuration {
         size_limit_bytes: size_limit,
         delete_protection,
         block_writes,
     };
     let message = "give at least one of size_limit, delete_protection and block_writes";
-    (change != host::Configuration::default())
+    (change != wallaby_host::Configuration::default())
         .then_some(change)
         .ok_or_else(|| DatabaseError::Invalid(message.to_owned()))
 }

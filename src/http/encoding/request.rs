@@ -23,7 +23,7 @@
 use serde::Deserialize;
 use serde_json::{Number, Value as Json};
 
-use sql::{Parameter, Statement, Value};
+use wallaby_sql::{Parameter, Statement, Value};
 
 /// Why a request body is invalid. The status is 400, and the messages match rqlite's where rqlite
 /// has the same error.

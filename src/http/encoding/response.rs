@@ -18,7 +18,7 @@
 
 use std::time::Duration;
 
-use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, StepError};
+use wallaby_sql::{Outcome, Reply, RequestKind, Rows, StatementResult, StepError};
 
 use crate::encoding::cell::Cells;
 use crate::encoding::json;

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 
-use sql::ValueRef;
+use wallaby_sql::ValueRef;
 
 use crate::encoding::json;
 

@@ -21,10 +21,10 @@
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use runtime::active_requests::{ActiveRequestReport, RequestInfo};
-use runtime::auth::Credentials;
-use runtime::requests::{RequestError, SqlResponse};
-use sql::{Reply, RequestKind};
+use wallaby_runtime::active_requests::{ActiveRequestReport, RequestInfo};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::requests::{RequestError, SqlResponse};
+use wallaby_sql::{Reply, RequestKind};
 
 use crate::encoding::json;
 use crate::server::activity::RequestContext;

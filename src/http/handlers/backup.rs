@@ -29,13 +29,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, timeout};
 
-use pages::{Shortage, Tenant};
-use replica::{Backup, BackupFormat, BackupRequest};
-use runtime::auth::Credentials;
-use runtime::blocking::isolated;
-use runtime::client::cancel_token;
-use runtime::pool::Claim;
-use runtime::requests::RequestError;
+use wallaby_pages::{Shortage, Tenant};
+use wallaby_replica::{Backup, BackupFormat, BackupRequest};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::isolated;
+use wallaby_runtime::client::cancel_token;
+use wallaby_runtime::pool::Claim;
+use wallaby_runtime::requests::RequestError;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::{Body, holding, streamed};
@@ -277,7 +277,7 @@ impl Write for ChunkWriter {
         let sending = self.chunks.send(Ok(Bytes::from(full)));
         // A dump holds its current row while it waits.
         let evicted = async {
-            while !sql::watchdog::interrupts() {
+            while !wallaby_sql::watchdog::interrupts() {
                 tokio::time::sleep(CHUNK_TIME_MAX).await;
             }
         };

@@ -23,11 +23,13 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use serde_json::json;
 
-use archive::timestamp;
-use replica::{ChangeFeed, Database};
-use runtime::auth::Credentials;
-use runtime::changes::{ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart};
-use runtime::requests::RequestError;
+use wallaby_archive::timestamp;
+use wallaby_replica::{ChangeFeed, Database};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::changes::{
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
+};
+use wallaby_runtime::requests::RequestError;
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;

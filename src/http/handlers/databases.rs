@@ -7,9 +7,9 @@ use http::uri::Authority;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 
-use host::{DatabaseError, DatabaseRecord};
-use runtime::auth::Permission;
-use runtime::client::Client;
+use wallaby_host::{DatabaseError, DatabaseRecord};
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
 
 use crate::auth::error::AuthError;
 use crate::auth::origin::request_authority;

@@ -17,8 +17,8 @@ use futures_util::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 
-use replica::SnapshotReader;
-use sql::RequestKind;
+use wallaby_replica::SnapshotReader;
+use wallaby_sql::RequestKind;
 
 use crate::encoding::response::{Envelope, Format};
 use crate::server::body::{self, Body};

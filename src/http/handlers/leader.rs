@@ -13,8 +13,8 @@ use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
 use serde_json::{Value, error::Category};
 
-use runtime::auth::Credentials;
-use runtime::requests::RequestError;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::requests::RequestError;
 
 use crate::encoding::json;
 use crate::handlers::nodes;

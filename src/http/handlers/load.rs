@@ -8,12 +8,12 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use host::DatabaseState;
-use replica::{ArchivedIdentity, Content, Upload};
-use runtime::auth::Credentials;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LoadOptions, RequestError, SqlResponse};
-use sql::RequestKind;
+use wallaby_host::DatabaseState;
+use wallaby_replica::{ArchivedIdentity, Content, Upload};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LoadOptions, RequestError, SqlResponse};
+use wallaby_sql::RequestKind;
 
 use crate::encoding::response::{self, Envelope, Format};
 use crate::handlers::idempotency_key;

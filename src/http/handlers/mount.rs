@@ -8,9 +8,9 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use mount_protocol::{CONTROL_VERSION, VERSION};
-use replica::MountRequest;
-use runtime::client::Client;
+use wallaby_mount_protocol::{CONTROL_VERSION, VERSION};
+use wallaby_replica::MountRequest;
+use wallaby_runtime::client::Client;
 
 use crate::server::activity::RequestContext;
 use crate::server::body::{Body, streamed};

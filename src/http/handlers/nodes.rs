@@ -32,7 +32,7 @@
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use runtime::status::{MemberRole, MemberStatus};
+use wallaby_runtime::status::{MemberRole, MemberStatus};
 
 use crate::encoding::{date, duration, json};
 use crate::server::body::Body;

@@ -10,7 +10,7 @@
 
 use http::{Request, Response, StatusCode};
 
-use runtime::auth::Credentials;
+use wallaby_runtime::auth::Credentials;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::handlers::removal;

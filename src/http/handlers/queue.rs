@@ -26,16 +26,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use host::{DatabaseError, DatabaseGuard, DatabaseId, Host, Location};
-use replica::Database;
-use runtime::active_requests::RequestInfo;
-use runtime::auth::Permission;
-use runtime::client::Client;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::logins::LoginError;
-use runtime::pool::{Permit, Share};
-use runtime::requests::{RequestError, WriteSummary};
-use sql::{Program, RequestKind, RqliteProgram};
+use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, Host, Location};
+use wallaby_replica::Database;
+use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::pool::{Permit, Share};
+use wallaby_runtime::requests::{RequestError, WriteSummary};
+use wallaby_sql::{Program, RequestKind, RqliteProgram};
 
 /// The configuration of the write queue.
 #[derive(Clone, Copy, Debug)]

@@ -20,10 +20,10 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use runtime::client::Client;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::RequestError;
-use sql::RqliteProgram;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::RqliteProgram;
 
 use crate::encoding::response::Envelope;
 use crate::encoding::{duration, json};
@@ -120,13 +120,15 @@ pub(crate) async fn handle(
 
 /// Rejects a write that is already known to fail, because its client may never learn the outcome.
 fn check(
-    database: &replica::Database,
+    database: &wallaby_replica::Database,
     request: &RqliteProgram,
     key: Option<IdempotencyKey>,
 ) -> Result<(), RequestError> {
     database.restoring().check_restored()?;
     if database.tenant().blocks_writes() && !request.statements.is_empty() {
-        return Err(RequestError::InvalidInput(sql::WRITES_BLOCKED.to_owned()));
+        return Err(RequestError::InvalidInput(
+            wallaby_sql::WRITES_BLOCKED.to_owned(),
+        ));
     }
     match key.map(|key| database.check_key(request, key)) {
         None | Some(Ok(()) | Err(RequestError::ReplyNotCached(_))) => Ok(()),

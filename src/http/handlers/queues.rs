@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use host::{DatabaseId, Host};
-use runtime::pool::Pool;
+use wallaby_host::{DatabaseId, Host};
+use wallaby_runtime::pool::Pool;
 
 use crate::handlers::queue::{QueueOptions, QueuedWrites};
 

@@ -14,9 +14,9 @@
 use http::{Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use host::DatabaseError;
-use runtime::auth::Credentials;
-use runtime::requests::RequestError;
+use wallaby_host::DatabaseError;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::requests::RequestError;
 
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::server::body::Body;

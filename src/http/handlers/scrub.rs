@@ -4,7 +4,7 @@
 use http::{Response, StatusCode};
 use serde_json::json;
 
-use host::ScrubTarget;
+use wallaby_host::ScrubTarget;
 
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;

@@ -12,15 +12,15 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request as HttpRequest, Response, StatusCode,
 };
 
-use replica::Database;
-use runtime::active_requests::RequestInfo;
-use runtime::auth::Credentials;
-use runtime::blocking::blocking;
-use runtime::client::Client;
-use runtime::counters::Counters;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
+use wallaby_replica::Database;
+use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::counters::Counters;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
 
 use crate::encoding::request::{self, ParseError};
 use crate::encoding::response::{self, Envelope, Format};

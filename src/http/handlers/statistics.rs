@@ -6,10 +6,10 @@ use std::time::Duration;
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use host::{DatabaseId, StatisticsAction, StatisticsScope};
-use runtime::auth::Permission;
-use runtime::client::Client;
-use sql::StatementTotals;
+use wallaby_host::{DatabaseId, StatisticsAction, StatisticsScope};
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_sql::StatementTotals;
 
 use crate::encoding::{json, platform};
 use crate::server::body::Body;

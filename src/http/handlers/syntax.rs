@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use runtime::blocking::isolated;
-use runtime::client::cancel_token;
-use sql::SyntaxChecker;
+use wallaby_runtime::blocking::isolated;
+use wallaby_runtime::client::cancel_token;
+use wallaby_sql::SyntaxChecker;
 
 use crate::encoding::{json, request};
 use crate::server::body::Body;

@@ -2,7 +2,7 @@
 
 use http::{Response, StatusCode};
 
-use runtime::auth::Credentials;
+use wallaby_runtime::auth::Credentials;
 
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;

@@ -2,8 +2,8 @@
 
 use http::{Response, StatusCode};
 
-use runtime::auth::Permission;
-use runtime::client::Client;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
 
 use crate::auth::error::AuthError;
 use crate::hrana::error;

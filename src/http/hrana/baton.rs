@@ -19,8 +19,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Buf as _;
 use ring::hmac;
 
-use runtime::session::{Session, TransactionState};
-use sql::ErrorCode;
+use wallaby_runtime::session::{Session, TransactionState};
+use wallaby_sql::ErrorCode;
 
 use crate::hrana::error::ProtocolError;
 
@@ -57,7 +57,7 @@ impl BatonKey {
     }
 
     /// Derives the key for a named database, whose secret may be a copy of another's.
-    pub(super) fn for_database(&self, uuid: host::DatabaseId) -> Self {
+    pub(super) fn for_database(&self, uuid: wallaby_host::DatabaseId) -> Self {
         let derived = hmac::sign(&self.0, uuid.to_string().as_bytes());
         Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
     }
@@ -104,7 +104,7 @@ impl BatonKey {
 
 impl Stream {
     /// Creates a stream whose session starts in `state`.
-    pub(super) fn new(state: sql::SessionState) -> Self {
+    pub(super) fn new(state: wallaby_sql::SessionState) -> Self {
         let mut stream = Self::default();
         stream.session.state = state;
         stream

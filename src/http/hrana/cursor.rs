@@ -3,7 +3,7 @@
 //! Failures are always `step_error` entries, because libSQL's Rust client cannot parse the
 //! protocol's `error` entry.
 
-use sql::{StepError, StepOutcome, StepResult};
+use wallaby_sql::{StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

@@ -2,8 +2,8 @@
 
 use http::Response;
 
-use replica::Cursor;
-use sql::{StepError, StepResult};
+use wallaby_replica::Cursor;
+use wallaby_sql::{StepError, StepResult};
 
 use crate::encoding::output::Output;
 use crate::hrana::api::Api;

@@ -12,8 +12,8 @@
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 
-use runtime::session::StaleSession;
-use sql::{ErrorCode, StepError, StepOutcome, StepResult};
+use wallaby_runtime::session::StaleSession;
+use wallaby_sql::{ErrorCode, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::hrana::baton::{STORED_BYTES_MAX, STORED_TEXTS_MAX};

@@ -1,6 +1,6 @@
 //! The fields that all of Hrana's responses with results have in common.
 
-use sql::{Column, ValueRef};
+use wallaby_sql::{Column, ValueRef};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
-use replica::SessionResponse;
-use runtime::auth::{Credentials, Permission, SessionLevel};
-use runtime::client::Client;
-use runtime::requests::{Level, RequestError};
-use runtime::session::SessionRequest;
-use sql::{Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult};
+use wallaby_replica::SessionResponse;
+use wallaby_runtime::auth::{Credentials, Permission, SessionLevel};
+use wallaby_runtime::client::Client;
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_runtime::session::SessionRequest;
+use wallaby_sql::{
+    Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult,
+};
 
 use crate::handlers::active_requests;
 use crate::handlers::statements::offload;

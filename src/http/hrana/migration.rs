@@ -1,9 +1,9 @@
 //! Reports the mishaps of migration tools that the tools themselves do not print.
 
-use runtime::audit::{AuditEvent, AuditKind};
-use runtime::client::Client;
-use runtime::events::EventKind;
-use sql::{SessionState, Step, StepOutcome, StepResult};
+use wallaby_runtime::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::client::Client;
+use wallaby_runtime::events::EventKind;
+use wallaby_sql::{SessionState, Step, StepOutcome, StepResult};
 
 const LOST_PRAGMA: &str = "PRAGMA foreign_keys=OFF had no effect, because the client closed its \
     stream; migrate with a user or token that has libsql_foreign_keys=false";

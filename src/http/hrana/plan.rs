@@ -3,7 +3,7 @@
 //! The node sees the whole pipeline at once, so it needs one round trip to the leader, and can
 //! recognize a transaction that begins and ends within it.
 
-use sql::{Condition, Parameter, Statement, Step, StepAction, Term, split_statements};
+use wallaby_sql::{Condition, Parameter, Statement, Step, StepAction, Term, split_statements};
 
 use crate::hrana::baton::{STORED_BYTES_MAX, STORED_TEXTS_MAX, Stream};
 use crate::hrana::error::{ProtocolError, StoreError};

@@ -2,7 +2,7 @@
 
 use std::vec;
 
-use sql::{Description, ErrorCode, Execution, StepError, StepOutcome, StepResult};
+use wallaby_sql::{Description, ErrorCode, Execution, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;
 use crate::encoding::output::Output;

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 
-use sql::{Value, ValueRef};
+use wallaby_sql::{Value, ValueRef};
 
 use crate::encoding::json;
 use crate::encoding::rows::{ByteEncoding, LongValue};

@@ -31,7 +31,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use runtime::client::Client;
+use wallaby_runtime::client::Client;
 
 use crate::server::body::{Body, BoxError};
 use crate::server::budget::{Budget, ClientId, Exhausted, Lease, LeaseHolder, leased};
@@ -339,7 +339,7 @@ impl RequestContext {
     }
 
     /// Charges the connection to a named database, until its next request.
-    pub(crate) fn charge_connection_to_database(&self, uuid: host::DatabaseId) {
+    pub(crate) fn charge_connection_to_database(&self, uuid: wallaby_host::DatabaseId) {
         self.activity.slot.lock().transfer(ClientId::Database(uuid));
     }
 

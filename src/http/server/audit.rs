@@ -2,8 +2,8 @@
 
 use http::{Method, Response, StatusCode};
 
-use runtime::audit::{AuditEvent, AuditKind};
-use runtime::client::Client;
+use wallaby_runtime::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::client::Client;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::Body;
@@ -89,7 +89,7 @@ impl Drop for AuditedRequest {
             Some(StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS) => AuditKind::Denied,
             // A mount asks every node many times during an election.
             Some(StatusCode::MOVED_PERMANENTLY | StatusCode::SERVICE_UNAVAILABLE)
-                if self.path == mount_protocol::PATH =>
+                if self.path == wallaby_mount_protocol::PATH =>
             {
                 return;
             }

@@ -40,13 +40,13 @@ pub(crate) enum ClientId {
     /// An authenticated user.
     User(String),
     /// All requests for a named database. One user may act for many tenants.
-    Database(host::DatabaseId),
+    Database(wallaby_host::DatabaseId),
 }
 
 impl ClientId {
     /// Identifies a client by address.
     pub(crate) fn at(address: IpAddr) -> Self {
-        Self::Address(runtime::auth::address_group(address))
+        Self::Address(wallaby_runtime::auth::address_group(address))
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct GuardedRequest {
     pub(crate) is_multiplexed: bool,
 }
 
-impl host::Occupant for GuardedRequest {
+impl wallaby_host::Occupant for GuardedRequest {
     fn quiet_for(&self) -> Option<Duration> {
         let quiet = self.holder.evictable_for(Duration::ZERO, Instant::now());
         // A request that waits for the server is not idle.
@@ -562,7 +562,7 @@ mod tests {
 
     #[test]
     fn displacement_awaits_other_writes_on_a_multiplexed_connection() {
-        use host::Occupant as _;
+        use wallaby_host::Occupant as _;
         let request = GuardedRequest {
             holder: LeaseHolder::new(),
             is_essential: false,
@@ -584,9 +584,12 @@ mod tests {
             holder: Arc::clone(&lease.holder),
             is_essential: false,
         };
-        assert_eq!(host::Occupant::quiet_for(&request), Some(Duration::ZERO));
+        assert_eq!(
+            wallaby_host::Occupant::quiet_for(&request),
+            Some(Duration::ZERO)
+        );
         lease.holder.set_awaits_client(true);
-        assert!(host::Occupant::quiet_for(&request) >= Some(SECOND));
+        assert!(wallaby_host::Occupant::quiet_for(&request) >= Some(SECOND));
     }
 
     #[test]

@@ -21,7 +21,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use host::{DatabaseError, DatabaseGuard, DatabaseRecord, Location};
+use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseRecord, Location};
 
 use crate::hrana::unsupported;
 use crate::server::activity::{Activity, ConnectionTimeout, ShutdownSignal, TrackedStream};
@@ -100,7 +100,7 @@ impl Connections {
             return;
         };
         let activity = Activity::new(address, holder, slot, shutdown);
-        let limited = platform::limit_unsent_bytes(stream.as_fd(), UNSENT_BYTES_MAX);
+        let limited = wallaby_platform::limit_unsent_bytes(stream.as_fd(), UNSENT_BYTES_MAX);
         if let Err(error) = limited.and(stream.set_nodelay(true)) {
             tracing::debug!(%error, "HTTP connection closed before it was served");
             return;

@@ -3,8 +3,8 @@
 use http::{Response, StatusCode};
 use serde_json::json;
 
-use host::DatabaseError;
-use runtime::requests::RequestError;
+use wallaby_host::DatabaseError;
+use wallaby_runtime::requests::RequestError;
 
 use crate::hrana::error;
 use crate::server::body::Body;

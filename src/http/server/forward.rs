@@ -17,9 +17,9 @@ use hyper_util::rt::TokioIo;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
-use runtime::pool::Claim;
-use runtime::requests::RequestError;
+use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
+use wallaby_runtime::pool::Claim;
+use wallaby_runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;
 use crate::server::activity::RequestContext;

@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use runtime::requests::{Freshness, Level};
+use wallaby_runtime::requests::{Freshness, Level};
 
 use crate::encoding::duration;
 use crate::encoding::response::ErrorFormat;

@@ -28,8 +28,8 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Response, StatusCode};
 
-use runtime::requests::RequestError;
-use sql::Reply;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::Reply;
 
 use crate::encoding::response::{self, Envelope};
 use crate::server::body::{self, Body};
@@ -125,8 +125,8 @@ pub(crate) const EVICTED: &str = "the request was evicted because this node has 
 mod tests {
     use super::*;
     use crate::encoding::response::Format;
-    use sql::RequestKind;
     use std::time::Duration;
+    use wallaby_sql::RequestKind;
 
     #[test]
     fn failed_write_and_unknown_outcome_have_different_statuses() {

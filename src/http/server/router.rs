@@ -20,12 +20,14 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use host::{DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity};
-use pages::Shortage;
-use runtime::auth::{Permission, UserDatabases};
-use runtime::client::Client;
-use runtime::logins::LoginError;
-use runtime::requests::RequestError;
+use wallaby_host::{
+    DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity,
+};
+use wallaby_pages::Shortage;
+use wallaby_runtime::auth::{Permission, UserDatabases};
+use wallaby_runtime::client::Client;
+use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::requests::RequestError;
 
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
@@ -105,11 +107,11 @@ fn shutdown_response(path: &str, is_read_only: bool) -> Response<Body> {
 
 fn add_common_headers(headers: &mut HeaderMap, server: &Server, path: &str) {
     headers.insert(VERSION, HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
-    if path == mount_protocol::PATH
+    if path == wallaby_mount_protocol::PATH
         && let Ok(applied) = server.database.archiving().applied_state()
         && let Ok(short_id) = format!("{:08x}", applied.cluster.0 >> 96).try_into()
     {
-        headers.insert(mount_protocol::CLUSTER_HEADER, short_id);
+        headers.insert(wallaby_mount_protocol::CLUSTER_HEADER, short_id);
     }
     let methods = HeaderValue::from_static("OPTIONS, GET, POST");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);

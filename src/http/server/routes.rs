@@ -6,9 +6,9 @@
 
 use http::{Method, Request};
 
-use runtime::auth::Permission;
-use runtime::client::Client;
-use sql::RequestKind;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_sql::RequestKind;
 
 use crate::hrana::api::Api;
 
@@ -311,7 +311,7 @@ pub const ROUTES: [Route; 47] = [
     exact("/wallaby/events", &["GET"], &[Permission::Status], Endpoint::Events).json(),
     exact("/wallaby/history", &["GET"], &[Permission::Status], Endpoint::History).json(),
     exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),
-    exact(mount_protocol::PATH, &["POST"], &[Permission::Backup], Endpoint::Mount),
+    exact(wallaby_mount_protocol::PATH, &["POST"], &[Permission::Backup], Endpoint::Mount),
 ];
 
 /// Whether a request certainly changes nothing.

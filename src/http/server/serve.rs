@@ -25,11 +25,11 @@ use crate::telemetry::certificates;
 use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
-use host::Host;
-use runtime::blocking::blocking;
-use runtime::checks::{Check, Problem};
-use runtime::counters::Counters;
-use runtime::pool::Shares;
+use wallaby_host::Host;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::Counters;
+use wallaby_runtime::pool::Shares;
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -148,7 +148,7 @@ async fn serve_until(
 /// Returns the connections in the backlog, which closing would reset. Their clients may have sent
 /// a write, whereas a client whose connection is refused can safely try another node.
 async fn close_listener(listener: TcpListener) -> Vec<(TcpStream, IpAddr)> {
-    match platform::ignore_new_connections(listener.as_fd()) {
+    match wallaby_platform::ignore_new_connections(listener.as_fd()) {
         Ok(()) => sleep(HANDSHAKE_TIME).await,
         Err(error) => tracing::debug!(%error, "a connection that arrives now may be reset"),
     }
@@ -279,7 +279,7 @@ mod tests {
 
     #[tokio::test]
     async fn closing_listener_returns_every_established_connection() {
-        if platform::GO_OS_NAME != "linux" {
+        if wallaby_platform::GO_OS_NAME != "linux" {
             return;
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

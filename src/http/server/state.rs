@@ -18,12 +18,12 @@ use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::history::History;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
-use host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Host};
-use replica::Database;
-use runtime::client::Client;
-use runtime::counters::{Count, Counters};
-use runtime::pool::Shares;
-use runtime::status::NodeStatus;
+use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Host};
+use wallaby_replica::Database;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::counters::{Count, Counters};
+use wallaby_runtime::pool::Shares;
+use wallaby_runtime::status::NodeStatus;
 
 /// The server as the handlers of one database see it. Each request for a named database has its
 /// own, so that nothing is kept for a database that sleeps.

@@ -14,8 +14,8 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
-use transport::pem::Validity;
-use transport::{CommonNameClientVerifier, FileWatcher, pem};
+use wallaby_transport::pem::Validity;
+use wallaby_transport::{CommonNameClientVerifier, FileWatcher, pem};
 
 /// The certificate files and the requirements for client certificates.
 #[derive(Clone, Debug, Default)]

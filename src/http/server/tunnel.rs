@@ -24,9 +24,9 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
-use host::{DatabaseId, Databases};
-use transport::{BoxFuture, Endpoint, FrameReader, FrameWriter, GroupId, Handler};
-use transport::{PeerReplica, Priority, TransportError};
+use wallaby_host::{DatabaseId, Databases};
+use wallaby_transport::{BoxFuture, Endpoint, FrameReader, FrameWriter, GroupId, Handler};
+use wallaby_transport::{PeerReplica, Priority, TransportError};
 
 /// The most tunnels that a node opens, which leaves enough of the transport's streams for Raft.
 pub(crate) const TUNNELS_MAX: usize = 1000;

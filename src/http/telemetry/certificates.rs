@@ -11,8 +11,8 @@ use prometheus_client::registry::Registry;
 
 use crate::encoding::date::from_unix;
 use crate::server::state::Server;
-use runtime::checks::{Check, Problem};
-use transport::pem::Validity;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_transport::pem::Validity;
 
 /// Tools renew a certificate when a third of its life is left. The warning leaves them half of
 /// that.

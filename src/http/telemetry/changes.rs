@@ -4,8 +4,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use archive::timestamp;
-use runtime::changes::{ChangeStatus, Retention};
+use wallaby_archive::timestamp;
+use wallaby_runtime::changes::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
 pub(crate) fn section(status: &ChangeStatus) -> Value {

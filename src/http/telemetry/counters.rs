@@ -1,6 +1,6 @@
 //! The HTTP server's counters, under the names that rqlite uses in `/debug/vars`.
 
-use runtime::counted;
+use wallaby_runtime::counted;
 
 use crate::server::routes::Endpoint;
 

@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use runtime::auth::Permission;
-use runtime::client::Client;
-use runtime::events::Event;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::events::Event;
 
 use crate::encoding::date::timestamp;
 use crate::server::body::Body;

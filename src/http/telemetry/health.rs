@@ -15,12 +15,12 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
-use host::DatabaseRecord;
-use runtime::checks::Severity;
-use runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
-use runtime::outcomes::RequestClass;
-use runtime::promises::{Promise, Verdict};
-use sql::RequestKind;
+use wallaby_host::DatabaseRecord;
+use wallaby_runtime::checks::Severity;
+use wallaby_runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
+use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::promises::{Promise, Verdict};
+use wallaby_sql::RequestKind;
 
 /// Marks the response to a failed request whose outcome the node has counted.
 #[derive(Clone)]

@@ -7,11 +7,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 
-use replica::Recent;
-use runtime::memory::MemoryUsage;
-use runtime::requests::SqlResponse;
-use runtime::status::NodeStatus;
-use sql::RequestKind;
+use wallaby_replica::Recent;
+use wallaby_runtime::memory::MemoryUsage;
+use wallaby_runtime::requests::SqlResponse;
+use wallaby_runtime::status::NodeStatus;
+use wallaby_sql::RequestKind;
 
 /// The sampling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);

@@ -13,9 +13,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use runtime::health_report::ClusterHealth;
-use runtime::session::TransactionStats;
-use runtime::status::{ArchiveVerification, MemberStatus, NodeStatus};
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::session::TransactionStats;
+use wallaby_runtime::status::{ArchiveVerification, MemberStatus, NodeStatus};
 
 use crate::server::body::{self, Body};
 use crate::server::state::Server;
@@ -115,7 +115,7 @@ fn registry(server: &Server, status: &NodeStatus, health: &ClusterHealth) -> Reg
         help,
         server.latency.histograms(),
     );
-    if let Some(seconds) = platform::cpu_time().map(|time| time.as_secs_f64()) {
+    if let Some(seconds) = wallaby_platform::cpu_time().map(|time| time.as_secs_f64()) {
         let help = "Total CPU time of this process";
         registry.register("process_cpu_seconds", help, ConstCounter::new(seconds));
     }
@@ -342,7 +342,7 @@ fn members(registry: &mut Registry, status: &NodeStatus) {
 }
 
 /// Disk space and memory use.
-fn machine(status: &NodeStatus, memory: runtime::memory::MemoryLimit) -> Vec<GaugeValue> {
+fn machine(status: &NodeStatus, memory: wallaby_runtime::memory::MemoryLimit) -> Vec<GaugeValue> {
     let mut gauges = Vec::new();
     if let Some((free, size)) = status.disk_usage.free_and_total_bytes {
         let free = free as f64;
@@ -355,7 +355,7 @@ fn machine(status: &NodeStatus, memory: runtime::memory::MemoryLimit) -> Vec<Gau
             size,
         ));
     }
-    let usage = runtime::memory::MemoryUsage::now();
+    let usage = wallaby_runtime::memory::MemoryUsage::now();
     gauges.extend([
         (
             "memory_limit_bytes",

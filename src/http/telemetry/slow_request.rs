@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use runtime::active_requests::RequestInfo;
-use runtime::requests::{RequestError, SqlResponse};
-use sql::{ErrorCode, StatementResult, normalize, normalize_invalid};
+use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::requests::{RequestError, SqlResponse};
+use wallaby_sql::{ErrorCode, StatementResult, normalize, normalize_invalid};
 
 use crate::hrana::error::code_name;
 use crate::server::state::Server;

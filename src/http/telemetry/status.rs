@@ -20,10 +20,10 @@ use std::time::{Duration, SystemTime};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use host::HostConfig;
-use runtime::auth::Permission;
-use runtime::client::Client;
-use runtime::status::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
+use wallaby_host::HostConfig;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::status::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
 
 use crate::encoding::date::timestamp;
 use crate::encoding::{duration, json};
@@ -153,7 +153,7 @@ fn tls(server: &Server) -> Value {
 
 /// The interactive transactions that this node holds.
 fn memory(server: &Server) -> Value {
-    let usage = runtime::memory::MemoryUsage::now();
+    let usage = wallaby_runtime::memory::MemoryUsage::now();
     json!({
         "limit_bytes": server.host.config().memory.bytes(),
         "resident_bytes": usage.resident_bytes,
@@ -205,7 +205,7 @@ fn runtime() -> Value {
     json!({
         "GOARCH": architecture,
         "GOMAXPROCS": cpus,
-        "GOOS": platform::GO_OS_NAME,
+        "GOOS": wallaby_platform::GO_OS_NAME,
         "kubernetes_hint": std::env::var_os("KUBERNETES_SERVICE_HOST").is_some(),
         "num_cpu": cpus,
     })

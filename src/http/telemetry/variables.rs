@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use http::{Response, StatusCode};
 
-use runtime::counters::Count;
+use wallaby_runtime::counters::Count;
 
 use crate::encoding::json;
 use crate::server::body::Body;
@@ -63,7 +63,7 @@ fn command_line(arguments: impl Iterator<Item = std::ffi::OsString>) -> Vec<u8> 
         let is_webhook = follows_webhook_flag || argument.contains("-cdc-config=");
         follows_webhook_flag = argument.ends_with("-cdc-config");
         if let Some(scheme_end) = argument.find("://") {
-            argument = archive::redact(&argument);
+            argument = wallaby_archive::redact(&argument);
             // The path of a webhook's URL often contains a token.
             let host = scheme_end + "://".len();
             let path = argument

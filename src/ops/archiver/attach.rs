@@ -1,6 +1,6 @@
 //! Decides whether a leader continues an existing timeline or starts a new one.
 
-use archive::{
+use wallaby_archive::{
     Branch, Catalog, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, timestamp,
 };
 
@@ -8,8 +8,8 @@ use super::context::{ArchiveError, Context};
 use super::history::{self, Common, Match};
 use super::marks;
 use super::session::Session;
-use replica::SnapshotReader;
-use runtime::counters::NodeCounter;
+use wallaby_replica::SnapshotReader;
+use wallaby_runtime::counters::NodeCounter;
 
 /// What happened to this leader's previous session.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -104,8 +104,9 @@ fn start_timeline(
     let has_vanished = previous == Previous::Deleted
         || (common.is_none() && archived.is_some_and(|archived| archived.index > 0));
     // The sleeping databases are stored beside the catalog, and would not notice their own loss.
-    if has_vanished && context.store.database_id() == host::DatabaseId::CATALOG.to_string() {
-        archive::Mark::Lost(0).create(&context.store)?;
+    if has_vanished && context.store.database_id() == wallaby_host::DatabaseId::CATALOG.to_string()
+    {
+        wallaby_archive::Mark::Lost(0).create(&context.store)?;
     }
     context.distrust();
     let (snapshot, state) = context.freeze()?;

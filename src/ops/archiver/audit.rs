@@ -5,16 +5,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use archive::{
+use wallaby_archive::{
     Catalog, Defect, Depth, Mark, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId,
     Window, timestamp,
 };
 
 use super::context::{ArchiveError, Context, Progress};
 use crate::idle_backoff::IdleBackoff;
-use runtime::checks::{Check, Problem};
-use runtime::counters::NodeCounter;
-use runtime::status::ArchiveVerification;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::status::ArchiveVerification;
 
 /// The schedule of one archiver's audits and verifications, and their last results.
 pub(super) struct Audit {
@@ -157,7 +157,7 @@ impl Audit {
     }
 }
 
-fn read_verification_times(context: &Context) -> Result<(), archive::Error> {
+fn read_verification_times(context: &Context) -> Result<(), wallaby_archive::Error> {
     context.update_findings(|findings| findings.marks.remove(&Mark::Verified));
     // The mark goes first, so that a verification during the listing leaves a new one.
     let removed = Mark::Verified.remove(&context.store);
@@ -177,7 +177,7 @@ fn mark_damaged(context: &Context) {
 }
 
 /// The problem that an audit has found, or has had.
-fn problem_of(result: Result<Option<Problem>, archive::Error>) -> Option<Problem> {
+fn problem_of(result: Result<Option<Problem>, wallaby_archive::Error>) -> Option<Problem> {
     result.unwrap_or_else(|error| {
         Some(Problem::warning(
             format!("checking or expiring the recovery window failed: {error}"),
@@ -203,7 +203,7 @@ impl Integrity {
         &mut self,
         context: &Context,
         progress: &Progress,
-    ) -> Result<Option<Problem>, archive::Error> {
+    ) -> Result<Option<Problem>, wallaby_archive::Error> {
         let id = progress.timeline;
         let index = progress.snapshot;
         let mut catalog = Catalog::load(&context.store)?;
@@ -234,7 +234,7 @@ impl Integrity {
         if *self.expired.get_or_insert((id, index)) != (id, index)
             || context.policy.schedule.is_on_demand
         {
-            expiry = archive::expire(
+            expiry = wallaby_archive::expire(
                 &catalog,
                 catalog.choose(Some(id))?,
                 context.options.retention,
@@ -278,7 +278,7 @@ fn survey(
     catalog: &Catalog,
     timeline: &Timeline,
     depth: Depth,
-) -> Result<Vec<Window>, archive::Error> {
+) -> Result<Vec<Window>, wallaby_archive::Error> {
     let windows = Window::of_lineage(catalog, timeline, depth)?;
     if let Some(own) = windows.last() {
         if let Some(defect) = own.defects.last().filter(|_| own.needs_snapshot()) {
@@ -345,10 +345,10 @@ fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveE
     let catalog = Catalog::load(&context.store)?;
     let windows = survey(&catalog, catalog.choose(Some(id))?, Depth::Content)?;
     if let Some(defects) = describe(&windows) {
-        return Err(archive::Error::OutOfReach(defects).into());
+        return Err(wallaby_archive::Error::OutOfReach(defects).into());
     }
     let scratch = context.database.archiving().scratch()?;
-    let verified = archive::verify(
+    let verified = wallaby_archive::verify(
         &catalog,
         Some(id),
         Target::Newest,

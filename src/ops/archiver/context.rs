@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use archive::{ClusterName, Retention, State, Store, TimelineId};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use wallaby_archive::{ClusterName, Retention, State, Store, TimelineId};
 
 use super::marks::Findings;
 use super::policy::Policy;
-use replica::{Database, SnapshotReader};
-use runtime::checks::Check;
-use runtime::requests::RequestError;
+use wallaby_replica::{Database, SnapshotReader};
+use wallaby_runtime::checks::Check;
+use wallaby_runtime::requests::RequestError;
 
 /// The archiver's settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -40,7 +40,7 @@ pub(super) enum ArchiveError {
     #[error("cannot stage a snapshot in the data directory: {0}")]
     Staging(std::io::Error),
     #[error(transparent)]
-    Store(#[from] archive::Error),
+    Store(#[from] wallaby_archive::Error),
 }
 
 /// State that the archiver's tasks share.
@@ -54,7 +54,7 @@ pub(super) struct Context {
     pub(super) progress: Mutex<Option<Progress>>,
     pub(super) findings: Mutex<Findings>,
     /// What the writer last saw in the store.
-    pub(super) view: Mutex<Option<host::ArchiveView>>,
+    pub(super) view: Mutex<Option<wallaby_host::ArchiveView>>,
 }
 
 /// What can be restored from the timeline that this node writes.
@@ -121,14 +121,14 @@ impl Context {
     }
 
     /// Fails if the archive belongs to another cluster. Returns whether it has a name.
-    pub(super) fn check_name(&self) -> Result<bool, archive::Error> {
+    pub(super) fn check_name(&self) -> Result<bool, wallaby_archive::Error> {
         let recorded = ClusterName::of(&self.store)?;
         ClusterName::check(recorded.as_ref(), self.options.cluster_name.as_ref())?;
         Ok(recorded.is_some())
     }
 
     /// Records this cluster's name in the archive, if it has one and the policy allows it.
-    pub(super) fn claim_name(&self) -> Result<(), archive::Error> {
+    pub(super) fn claim_name(&self) -> Result<(), wallaby_archive::Error> {
         let name = self.options.cluster_name.as_ref();
         let name = name.filter(|_| self.policy.claims_cluster_name);
         name.map_or(Ok(()), |name| name.claim(&self.store))

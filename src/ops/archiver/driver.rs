@@ -14,20 +14,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use archive::{Mark, Store};
 use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
+use wallaby_archive::{Mark, Store};
 
 use super::audit::{Audit, Due};
 use super::context::{ArchiveOptions, Context};
 use super::lag::Lag;
 use super::policy::Policy;
 use super::writer::{self, Writer};
-use replica::Database;
-use runtime::blocking::blocking;
-use runtime::checks::Check;
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::Check;
 
 /// Archives a replica's commits while it leads. Dropping it ends its tasks without a last upload.
 pub struct Archiver {
@@ -197,7 +197,7 @@ impl ArchiverHandle {
         driver.is_some_and(|driver| driver.context.findings.lock().is_selected)
     }
 
-    pub(crate) fn view(&self) -> Option<host::ArchiveView> {
+    pub(crate) fn view(&self) -> Option<wallaby_host::ArchiveView> {
         self.driver.upgrade()?.context.view.lock().clone()
     }
 

@@ -3,7 +3,7 @@
 //! Cluster ids cannot decide whether two histories are the same: a copied data directory keeps the
 //! id, and `peers.json` recovery changes it. The comparison uses log positions and database hashes.
 
-use archive::{Catalog, Folder, Name, State, Timeline, TimelineId, log};
+use wallaby_archive::{Catalog, Folder, Name, State, Timeline, TimelineId, log};
 
 use super::context::{ArchiveError, Context};
 

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use archive::timestamp;
+use wallaby_archive::timestamp;
 
 use super::context::Context;
-use replica::AppliedState;
-use runtime::checks::{Check, Problem};
+use wallaby_replica::AppliedState;
+use wallaby_runtime::checks::{Check, Problem};
 
 /// Unarchived commit indexes, each with the time at which it was first seen.
 #[derive(Default)]

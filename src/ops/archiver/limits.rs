@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use runtime::blocking::blocking;
-use runtime::memory::MemoryLimit;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::memory::MemoryLimit;
 
 /// The limits of one set. Long transfers have their own, so that no log waits for them.
 pub(crate) struct Limits {
@@ -80,7 +80,7 @@ impl Limit {
 }
 
 /// The approximate limit of a small upload.
-pub(crate) const SMALL_BYTES: usize = runtime::memory::SMALL_ENTRY_BYTES;
+pub(crate) const SMALL_BYTES: usize = wallaby_runtime::memory::SMALL_ENTRY_BYTES;
 const WAIT_MAX: Duration = Duration::from_millis(1500);
 /// An upload takes two requests, and archiving a database that has woken takes about twenty.
 const FAST_UPLOAD_MAX: Duration = Duration::from_millis(150);

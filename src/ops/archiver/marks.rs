@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use archive::{Catalog, Mark, timestamp};
+use wallaby_archive::{Catalog, Mark, timestamp};
 
 use super::context::{ArchiveError, Context};
-use runtime::checks::{Check, Problem};
+use wallaby_runtime::checks::{Check, Problem};
 
 /// What decides the check `archive_verification`.
 #[derive(Default)]

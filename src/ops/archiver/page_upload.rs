@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use archive::{Name, PageFile, Tag, TagKind};
 use futures_util::future::{Either, select};
 use tokio::sync::watch;
+use wallaby_archive::{Name, PageFile, Tag, TagKind};
 
 use super::context::{ArchiveError, Context};
 use super::limits::SMALL_BYTES;
 use super::session::Session;
-use replica::files::Manifest;
-use replica::{Scratch, SnapshotReader};
-use runtime::counters::NodeCounter;
-use runtime::reported::Watchdog;
-use wal::PageNumber;
+use wallaby_replica::files::Manifest;
+use wallaby_replica::{Scratch, SnapshotReader};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::reported::Watchdog;
+use wallaby_wal::PageNumber;
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
 #[derive(Default)]

@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use runtime::requests::RequestError;
+use wallaby_runtime::requests::RequestError;
 
 use super::limits::Limits;
-use replica::Database;
-use runtime::checks::Check;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::Check;
 
 /// The resources, the schedule and the duties of one archiver.
 pub(crate) struct Policy {
@@ -28,7 +28,7 @@ pub(crate) struct Policy {
 
 /// The archive of a cluster, and its default database once that is open.
 pub(crate) struct Root {
-    pub(crate) store: archive::Store,
+    pub(crate) store: wallaby_archive::Store,
     pub(crate) default: Arc<OnceLock<Database>>,
 }
 
@@ -42,8 +42,10 @@ impl Root {
 
     /// Fails if the key is wrong, or if an operator has selected another cluster, whose sleeping
     /// databases would not notice what this one writes or deletes. Blocks.
-    pub(super) fn check_authority(&self) -> Result<archive::Catalog, archive::Error> {
-        let catalog = archive::Catalog::load(&self.store)?;
+    pub(super) fn check_authority(
+        &self,
+    ) -> Result<wallaby_archive::Catalog, wallaby_archive::Error> {
+        let catalog = wallaby_archive::Catalog::load(&self.store)?;
         let id = self
             .default
             .get()
@@ -53,15 +55,15 @@ impl Root {
             .find(|timeline| Some(timeline.id().0) == id);
         if own.is_some_and(|own| !catalog.is_eligible(own)) {
             let reason = "another cluster was selected; give this one its own -archive URL";
-            return Err(archive::Error::OutOfReach(reason.to_owned()));
+            return Err(wallaby_archive::Error::OutOfReach(reason.to_owned()));
         }
         Ok(catalog)
     }
 
     /// Also fails while two clusters compete for the archive, because either may be the clone.
-    pub(crate) fn check_may_delete(&self) -> Result<(), archive::Error> {
+    pub(crate) fn check_may_delete(&self) -> Result<(), wallaby_archive::Error> {
         match self.check_authority()?.choose(None) {
-            Err(error @ archive::Error::Ambiguous(_)) => Err(error),
+            Err(error @ wallaby_archive::Error::Ambiguous(_)) => Err(error),
             _ => Ok(()),
         }
     }

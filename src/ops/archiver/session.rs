@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use archive::log::{self, Head};
-use archive::{
+use wallaby_archive::log::{self, Head};
+use wallaby_archive::{
     BATCH_ENTRIES_MAX, Batch, Folder, Name, PageSet, State, Store, Tag, TagKind, Timeline,
     timestamp,
 };
 
 use super::context::{ArchiveError, ArchiveOptions, Context};
 use super::history;
-use replica::Deltas;
-use runtime::counters::NodeCounter;
-use runtime::reported::Watchdog;
+use wallaby_replica::Deltas;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::reported::Watchdog;
 
 /// The end of the timeline that this node writes.
 pub(super) struct Session {
@@ -85,7 +85,7 @@ impl Session {
         }
     }
 
-    fn read_page_files(&mut self) -> Result<(), archive::Error> {
+    fn read_page_files(&mut self) -> Result<(), wallaby_archive::Error> {
         let store = &self.store;
         let end = self.state.index;
         self.snapshot = store
@@ -136,7 +136,7 @@ impl Session {
 
     /// Returns whether the newest snapshot and the last log object still exist, and measures the
     /// clock skew with the latter.
-    pub(super) fn check_stored(&mut self) -> Result<bool, archive::Error> {
+    pub(super) fn check_stored(&mut self) -> Result<bool, wallaby_archive::Error> {
         if let Some(last) = self.last {
             let Some(stored_at) = self.store.stored_at(last)? else {
                 return Ok(false);
@@ -250,11 +250,11 @@ impl Session {
         })
     }
 
-    pub(super) fn store_anchor(&self, context: &Context) -> Result<(), archive::Error> {
+    pub(super) fn store_anchor(&self, context: &Context) -> Result<(), wallaby_archive::Error> {
         let name = Name::Anchor(self.state.index);
         match self.put(context, name, &Batch::anchor(self.state)) {
             // An earlier attempt has stored the same state.
-            Err(archive::Error::Exists(_)) => Ok(()),
+            Err(wallaby_archive::Error::Exists(_)) => Ok(()),
             result => result,
         }
     }
@@ -271,7 +271,12 @@ impl Session {
         }
     }
 
-    fn put(&self, context: &Context, name: Name, batch: &Batch) -> Result<(), archive::Error> {
+    fn put(
+        &self,
+        context: &Context,
+        name: Name,
+        batch: &Batch,
+    ) -> Result<(), wallaby_archive::Error> {
         let bytes = batch.encode();
         let counters = context.database.counters();
         let started = Instant::now();

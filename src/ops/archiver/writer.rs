@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use archive::{Catalog, Mark, TagKind, Timeline, TimelineId};
+use wallaby_archive::{Catalog, Mark, TagKind, Timeline, TimelineId};
 
 use super::attach::{Previous, attach};
 use super::context::{ArchiveError, Context, Progress};
@@ -12,9 +12,9 @@ use super::page_upload::PageUploads;
 use super::session::Session;
 use super::{history, marks};
 use crate::idle_backoff::IdleBackoff;
-use runtime::checks::{Check, Problem};
-use runtime::counters::NodeCounter;
-use runtime::reported::Watchdog;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::reported::Watchdog;
 
 /// Reports a step that hangs.
 pub(super) fn watchdog(context: &Context) -> Watchdog {
@@ -103,10 +103,10 @@ impl Writer {
         Ok(())
     }
 
-    fn view(&self) -> Option<host::ArchiveView> {
+    fn view(&self) -> Option<wallaby_host::ArchiveView> {
         let mut timelines = self.catalog.as_ref()?.timelines();
         let oldest = timelines.find_map(|timeline| timeline.record.as_ref());
-        Some(host::ArchiveView {
+        Some(wallaby_host::ArchiveView {
             origin: oldest.map(|record| record.created_at.clone()),
             keys: self.context.store.key_fingerprints(),
         })
@@ -160,14 +160,16 @@ impl Writer {
     fn detach_after(&mut self, result: &Result<(), ArchiveError>) -> bool {
         self.previous = match result {
             Err(ArchiveError::Deleted) => Previous::Deleted,
-            Err(ArchiveError::Detached | ArchiveError::Store(archive::Error::Exists(_))) => {
+            Err(
+                ArchiveError::Detached | ArchiveError::Store(wallaby_archive::Error::Exists(_)),
+            ) => {
                 let timeline = self
                     .session
                     .as_ref()
                     .map(|session| session.store.timeline());
                 timeline.map_or(self.previous, Previous::Detached)
             }
-            Err(ArchiveError::Store(archive::Error::OtherCluster { .. })) => {
+            Err(ArchiveError::Store(wallaby_archive::Error::OtherCluster { .. })) => {
                 // Without progress, the audit leaves the archive alone too.
                 (self.session, *self.context.progress.lock()) = (None, None);
                 self.context.distrust();
@@ -306,7 +308,7 @@ impl Writer {
         // Losing the leadership in mid-attempt is not a failure of the archive. A node learns
         // that it cannot commit before it learns of its successor.
         let error = error.filter(|error| match error {
-            ArchiveError::Node(runtime::requests::RequestError::LeaderNotFound) => false,
+            ArchiveError::Node(wallaby_runtime::requests::RequestError::LeaderNotFound) => false,
             ArchiveError::Node(_) => is_leader,
             _ => true,
         });
@@ -315,9 +317,9 @@ impl Writer {
         }
         let remedy = match &error {
             Some(ArchiveError::Store(error)) if error.lacks_conditional_put() => CONDITION_REMEDY,
-            Some(ArchiveError::Store(archive::Error::Key { .. })) => KEY_REMEDY,
-            Some(ArchiveError::Store(archive::Error::OtherCluster { .. })) => NAME_REMEDY,
-            Some(ArchiveError::Store(archive::Error::Obsolete(_))) => OBSOLETE_REMEDY,
+            Some(ArchiveError::Store(wallaby_archive::Error::Key { .. })) => KEY_REMEDY,
+            Some(ArchiveError::Store(wallaby_archive::Error::OtherCluster { .. })) => NAME_REMEDY,
+            Some(ArchiveError::Store(wallaby_archive::Error::Obsolete(_))) => OBSOLETE_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
             Some(ArchiveError::Unshared) => UNSHARED_REMEDY,
             _ => STORE_REMEDY,
@@ -349,12 +351,16 @@ fn misplaced() -> Problem {
 }
 
 /// Describes this cluster in the archive. Only the one whose data a restore would return does so.
-fn claim(context: &Context, has_cluster_name: bool, is_origin: bool) -> Result<(), archive::Error> {
+fn claim(
+    context: &Context,
+    has_cluster_name: bool,
+    is_origin: bool,
+) -> Result<(), wallaby_archive::Error> {
     if !has_cluster_name {
         context.claim_name()?;
     }
     if !is_origin && context.store.is_default() {
-        archive::Origin::record(&context.store, context.database.requires_login())?;
+        wallaby_archive::Origin::record(&context.store, context.database.requires_login())?;
     }
     Ok(())
 }
@@ -462,8 +468,9 @@ fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
     let recovery = own
         .record
         .as_ref()
-        .filter(|record| record.reason == archive::Reason::Recovery);
-    if let Some(archive::Branch { timeline, index }) = recovery.and_then(|record| record.parent)
+        .filter(|record| record.reason == wallaby_archive::Reason::Recovery);
+    if let Some(wallaby_archive::Branch { timeline, index }) =
+        recovery.and_then(|record| record.parent)
         && tips.iter().any(|tip| tip.id() == timeline)
     {
         let name = if own.store.is_default() {

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use archive::{ClusterName, StoredBackup};
+use wallaby_archive::{ClusterName, StoredBackup};
 
 /// The database state that a backup contains, and the cluster that wrote it.
 #[derive(Debug)]

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use archive::{
+use serde_json::{Value, json};
+use wallaby_archive::{
     ArchiveKey, Catalog, ClusterName, Depth, Error, Mark, State, Store, Tag, TagKind, Target,
     Timeline, TimelineId, Window, log, timestamp, windows_json,
 };
-use host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
-use serde_json::{Value, json};
-use wal::{ClusterId, CommitTime};
+use wallaby_host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
+use wallaby_wal::{ClusterId, CommitTime};
 
 use crate::archiver::ArchiveOptions;
-use replica::AppliedState;
-use transport::GroupId;
+use wallaby_replica::AppliedState;
+use wallaby_transport::GroupId;
 
 /// The archive of `-auto-restore`. It is opened for each use: a deleted database may need it weeks
 /// after the restore, and yet a node must start when it is gone.
@@ -132,7 +132,7 @@ impl Archives {
         let Some((_, id)) = earlier.into_iter().max() else {
             return Ok(false);
         };
-        match archive::restore(&catalog, Some(id), Target::Newest, path, &mut |_| {}) {
+        match wallaby_archive::restore(&catalog, Some(id), Target::Newest, path, &mut |_| {}) {
             Err(error) if error.is_defect() || matches!(error, Error::OutOfReach(_)) => {
                 tracing::warn!(%error, "the archived catalog is unusable; repeat recent deletions");
                 Ok(false)
@@ -284,7 +284,7 @@ fn restore(
     let time = request.at.map(timestamp::of);
     let target = time.map_or(Target::Newest, Target::Time);
     let target = request.index.map_or(target, Target::Index);
-    let restored = archive::restore(catalog, Some(id), target, &request.path, progress)?;
+    let restored = wallaby_archive::restore(catalog, Some(id), target, &request.path, progress)?;
     let url = catalog.choose(Some(id))?.store.url();
     let warnings = restored.warnings;
     let last_commit = timestamp::text(restored.time);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use host::Jobs;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use wallaby_host::Jobs;
 
 use crate::archiver::Archiver;
 use crate::maintenance;
 use crate::maintenance::{Maintenance, MaintenanceOptions};
-use replica::Database;
+use wallaby_replica::Database;
 
 /// Owns the replica's archiver and maintenance timers. Dropping it ends their tasks.
 pub(super) struct ReplicaJobs {

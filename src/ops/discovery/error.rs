@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use runtime::unknown_field::UnknownField;
+use wallaby_runtime::unknown_field::UnknownField;
 
 /// An invalid `-disco-mode` or `-disco-config`.
 #[derive(Debug, thiserror::Error)]

@@ -8,8 +8,8 @@ use tokio::task::JoinHandle;
 
 use super::Discovery;
 use super::registry::{RETRY_INTERVAL, Registry};
-use replica::Database;
-use runtime::blocking::blocking;
+use wallaby_replica::Database;
+use wallaby_runtime::blocking::blocking;
 
 /// A background task that keeps the leader key up to date. Stops when dropped.
 #[derive(Debug)]

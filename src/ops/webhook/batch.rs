@@ -20,9 +20,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use pages::SpooledBytes;
-use runtime::changes::ChangeEvent;
-use sql::{Change, Value};
+use wallaby_pages::SpooledBytes;
+use wallaby_runtime::changes::ChangeEvent;
+use wallaby_sql::{Change, Value};
 
 use super::body::{self, Body};
 use super::config::WebhookOptions;
@@ -211,7 +211,7 @@ impl Batch {
             row(&mut out, &change, ids_only)?;
             io::Result::Ok(out.into_inner()?)
         };
-        self.spool = runtime::blocking::blocking(spill).await?;
+        self.spool = wallaby_runtime::blocking::blocking(spill).await?;
         Ok(())
     }
 

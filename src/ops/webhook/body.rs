@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 
-use pages::SpooledBytes;
+use wallaby_pages::SpooledBytes;
 
 /// A complete body. Cloning it is cheap.
 #[derive(Clone)]
@@ -49,7 +49,7 @@ impl Body {
         let end = self.range.end;
         let spooled = stream::iter(offsets).then(move |offset| {
             let spool = Arc::clone(&spool);
-            runtime::blocking::blocking(move || chunk(&spool, offset, end))
+            wallaby_runtime::blocking::blocking(move || chunk(&spool, offset, end))
         });
         let envelope = stream::iter([Ok(self.envelope)]);
         envelope.chain(spooled).chain(stream::iter(rest.map(Ok)))

@@ -11,11 +11,11 @@ use http::StatusCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use replica::ChangeFeed;
-use runtime::changes::{
+use wallaby_replica::ChangeFeed;
+use wallaby_runtime::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
-use runtime::checks::Problem;
+use wallaby_runtime::checks::Problem;
 
 use super::batch::{Batch, Encoder, Message, Unsent, is_large};
 use super::body::Body;

@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use url::{Position, Url};
 
-use transport::{ClientTls, ClientTlsError};
+use wallaby_transport::{ClientTls, ClientTlsError};
 
 /// An HTTP or HTTPS receiver. Its `Debug` output omits secrets.
 #[derive(Clone)]

@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use replica::Database;
-use runtime::changes::ChangeStatus;
-use runtime::checks::{Check, Problem};
-use runtime::counters::Counters;
+use wallaby_replica::Database;
+use wallaby_runtime::changes::ChangeStatus;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::counters::Counters;
 
 use super::config::WebhookOptions;
 
-runtime::counted! {
+wallaby_runtime::counted! {
     /// The counters of the webhook. rqlite has all of them except `gaps`.
     pub(super) enum Counter {
         /// Webhook requests that the receiver accepted.

@@ -8,8 +8,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mutants::Bug;
-use wal::Position;
+use wallaby_mutants::Bug;
+use wallaby_wal::Position;
 
 use super::format::{BATCH_HEADER_BYTES, BatchHeader, HEADER_BYTES, SegmentHeader};
 use super::queue::LogQueue;
@@ -49,7 +49,7 @@ impl CorruptPrefix {
                 last.index < recorded.index || position_of(&last) == recorded
             })
         });
-        if is_covered || mutants::is(Bug::NeededPrefixDiscarded) {
+        if is_covered || wallaby_mutants::is(Bug::NeededPrefixDiscarded) {
             Ok(self)
         } else {
             Err(self.cause)

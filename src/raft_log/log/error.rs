@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use wal::Position;
+use wallaby_wal::Position;
 
 use super::LogIdentity;
 use crate::codec::CodecError;

@@ -54,7 +54,7 @@
 //!
 //! The first record of a segment is chained to the CRC of the segment header.
 
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 use super::LogIdentity;
 use crate::codec::{

@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::files::Files;
 use super::format::{LogMetadata, SegmentHeader};
@@ -126,7 +126,7 @@ pub(super) fn recovery_action(
     durability: Durability,
     next: NextSegment,
 ) -> RecoveryAction {
-    if mutants::is(Bug::TruncateAtFirstCorruption) && content == Content::Invalid {
+    if wallaby_mutants::is(Bug::TruncateAtFirstCorruption) && content == Content::Invalid {
         return RecoveryAction::DiscardTail;
     }
     let applies = |row: &&DecisionRow| {

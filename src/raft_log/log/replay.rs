@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::files::Files;
 use super::format::{
@@ -72,7 +72,7 @@ impl OpenedSegment {
             });
         }
         let belongs = header.number == name.number && header.first_index == name.first_index;
-        if !belongs && !mutants::is(Bug::SegmentNameTrusted) {
+        if !belongs && !wallaby_mutants::is(Bug::SegmentNameTrusted) {
             return Err(LogError::Corrupt {
                 what: Corruption::SegmentName,
                 file: path,

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use openraft::EntryPayload;
-use wal::Position;
+use wallaby_wal::Position;
 
 use super::LogIdentity;
 use super::format::{
@@ -376,7 +376,7 @@ fn decode_record(raw: &RawRecord<'_>, segment: &Bytes) -> Result<LogRecord, Code
 
 #[cfg(test)]
 mod tests {
-    use wal::ClusterId;
+    use wallaby_wal::ClusterId;
 
     use super::super::format::{BatchWriter, LogMetadata, RECORD_HEADER_BYTES, Record};
     use super::*;

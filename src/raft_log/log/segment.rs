@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 use super::files::{File, Files};
 use super::format::{HEADER_BYTES, RECORD_HEADER_BYTES, RawRecord, SegmentHeader, SegmentId};
@@ -197,7 +197,7 @@ impl Segment {
         files
             .rename(TEMPORARY_NAME, &name.text())
             .map_err(|source| io("create", source))?;
-        if !mutants::is(Bug::DirectoryNotSynced) {
+        if !wallaby_mutants::is(Bug::DirectoryNotSynced) {
             files
                 .sync_dir()
                 .map_err(|source| io("sync the directory of", source))?;
@@ -238,7 +238,7 @@ impl Segment {
         let file = &self.shared.file;
         file.write_all_at(batch, self.end)
             .map_err(|source| self.shared.io("write", source))?;
-        if !mutants::is(Bug::AckBeforeSync) {
+        if !wallaby_mutants::is(Bug::AckBeforeSync) {
             file.sync_data()
                 .map_err(|source| self.shared.io("sync", source))?;
         }

@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
-use mutants::Bug;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
+use wallaby_mutants::Bug;
 
 use super::format::Record;
 use super::queue::{Completion, QueueState};
@@ -116,7 +116,7 @@ fn append(
         state.submit(None, completion);
         return Ok(());
     }
-    if mutants::is(Bug::AckBeforeWrite) {
+    if wallaby_mutants::is(Bug::AckBeforeWrite) {
         std::mem::replace(&mut completion, Completion::None).complete(None);
     }
     for (entry, encoded) in entries {
@@ -228,7 +228,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             state.submit(Some(Record::Vote(*vote)), Completion::Caller(sender));
             Ok(())
         })?;
-        if mutants::is(Bug::VoteNotSynced) {
+        if wallaby_mutants::is(Bug::VoteNotSynced) {
             return Ok(());
         }
         let saved = receiver.await.unwrap_or(Err(LogError::Closed));

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
-use wal::{CommitTime, DeltaHeader, Position};
+use wallaby_wal::{CommitTime, DeltaHeader, Position};
 
 use super::LogError;
 use super::format::LogMetadata;

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
-use mutants::Bug;
 use parking_lot::Mutex;
+use wallaby_mutants::Bug;
 
 use super::files::Files;
 use super::format::{BatchWriter, HEADER_BYTES, LogMetadata, Record, SegmentHeader};
@@ -82,7 +82,7 @@ impl Writer {
             let mut waiting = Vec::new();
             let committed = batch.committed;
             if let Err(error) = self.write(batch, &mut waiting) {
-                if mutants::is(Bug::WriteFailureIgnored) {
+                if wallaby_mutants::is(Bug::WriteFailureIgnored) {
                     self.written.committed = committed.or(self.written.committed);
                     self.shared.lock().durable_committed = self.written.committed;
                     self.shared.publish();

@@ -13,13 +13,13 @@ use crate::maintenance::MaintenanceError;
 use crate::replica::active_requests::list_active_requests;
 use crate::replica::close::share;
 use crate::slot::Slot;
-use runtime::active_requests::ActiveRequestReport;
-use runtime::auth::Credentials;
-use runtime::blocking::blocking;
-use runtime::requests::RequestError;
-use runtime::status::CheckpointResult;
-use transport::BoxFuture;
-use wal::ClusterVersion;
+use wallaby_runtime::active_requests::ActiveRequestReport;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::CheckpointResult;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::ClusterVersion;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
 /// two variants.

@@ -6,14 +6,14 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 
 use crate::slot::Slot;
-use consensus::recover_cluster::recovered_from;
-use pages::{AutoVacuum, genesis_page};
-use raft_log::position_of;
-use runtime::requests::{LeaderError, RequestError};
-use runtime::status::ArchiveStatus;
-use store::disk_space::reserve;
-use store::scratch::{Scratch, check_space_with_reserve};
-use wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
+use wallaby_consensus::recover_cluster::recovered_from;
+use wallaby_pages::{AutoVacuum, genesis_page};
+use wallaby_raft_log::position_of;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::ArchiveStatus;
+use wallaby_store::disk_space::reserve;
+use wallaby_store::scratch::{Scratch, check_space_with_reserve};
+use wallaby_wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
 
 /// The deltas of a contiguous range of the log.
 #[derive(Debug)]
@@ -172,8 +172,8 @@ impl Archiving<'_> {
     }
 
     /// Whether this node has recovered the state with this hash without a log. Blocks.
-    pub fn has_salvaged(self, hash: wal::DatabaseHash) -> bool {
-        store::recovery::has_salvaged(&self.slot.options.data_dir, hash)
+    pub fn has_salvaged(self, hash: wallaby_wal::DatabaseHash) -> bool {
+        wallaby_store::recovery::has_salvaged(&self.slot.options.data_dir, hash)
     }
 
     /// Whether the log shows that a commit is the first one after the creation of the database.

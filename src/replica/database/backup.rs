@@ -24,14 +24,14 @@ use crate::forwarding::messages::ReadPurpose;
 use crate::health::backups::Backups;
 use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
-use runtime::auth::Credentials;
-use runtime::blocking::isolated;
-use runtime::changes::FeedPosition;
-use runtime::client::cancel_token;
-use runtime::pool::Claim;
-use runtime::requests::RequestError;
 use source::Source;
-use store::snapshot::SnapshotReader;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::blocking::isolated;
+use wallaby_runtime::changes::FeedPosition;
+use wallaby_runtime::client::cancel_token;
+use wallaby_runtime::pool::Claim;
+use wallaby_runtime::requests::RequestError;
+use wallaby_store::snapshot::SnapshotReader;
 
 /// The format of a backup.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -226,7 +226,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         "preparing a backup",
         move || {
             Ok(Backup {
-                is_empty: wal::has_empty_schema(&pinned.pages(1, 1).map_err(failed)?),
+                is_empty: wallaby_wal::has_empty_schema(&pinned.pages(1, 1).map_err(failed)?),
                 source: Source::new(pinned, &format, &options)?,
                 format,
                 is_compressed,

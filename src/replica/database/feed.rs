@@ -14,15 +14,15 @@ use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
 use crate::replica::flags::request_webhook_start;
 use crate::slot::Slot;
-use runtime::auth::Permission;
-use runtime::changes::{
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
-use runtime::consumers::Registration;
-use runtime::health::Health;
-use runtime::logins::LoginError;
-use runtime::requests::RequestError;
-use transport::BoxFuture;
+use wallaby_runtime::consumers::Registration;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::requests::RequestError;
+use wallaby_transport::BoxFuture;
 
 /// The committed changes after a position, in commit order.
 pub struct ChangeFeed {

@@ -9,16 +9,16 @@ use crate::forwarding::router::Route;
 use crate::scrub::{ScrubError, ScrubMode};
 use crate::settings_leader::WRITE_TIMEOUT;
 use crate::slot::Slot;
-use raft_log::{Member, Role};
-use runtime::checks::Problem;
-use runtime::requests::{LeaderError, RequestError};
-use runtime::status::MemberStatus;
-use runtime::tasks::Tasks;
-use runtime::timers::Timers;
-use store::settings::Change;
-use store::transaction::lost;
-use transport::BoxFuture;
-use wal::{CatalogLocation, Position};
+use wallaby_raft_log::{Member, Role};
+use wallaby_runtime::checks::Problem;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::MemberStatus;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::timers::Timers;
+use wallaby_store::settings::Change;
+use wallaby_store::transaction::lost;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::{CatalogLocation, Position};
 
 /// The Raft group of a database, as this node's replica sees it. No method checks a permission.
 #[derive(Clone, Copy)]
@@ -53,7 +53,7 @@ impl<'a> Group<'a> {
         let Some(replica) = self.slot.cell.get() else {
             return Vec::new();
         };
-        let config = consensus::raft::membership(replica.group.consensus.raft());
+        let config = wallaby_consensus::raft::membership(replica.group.consensus.raft());
         let named = |id: &u64| Some((*id, config.get_node(id)?.name.clone()));
         let sets = config.get_joint_config().iter();
         sets.map(|set| set.iter().filter_map(named).collect())
@@ -425,7 +425,7 @@ impl<'a> Group<'a> {
         Box::pin(self.slot.cell.wait_for(move |replica| {
             let mut settings = replica.store.settings.watch();
             async move {
-                let is_new = |settings: &wal::Settings| {
+                let is_new = |settings: &wallaby_wal::Settings| {
                     settings.catalog.is_some() && settings.catalog != known
                 };
                 settings.wait_for(is_new).await.ok()?.catalog

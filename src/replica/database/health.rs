@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::status::Monitor;
 use crate::slot::state::UsedReplica;
-use runtime::checks::{Check, Problem};
-use runtime::health_report::ClusterHealth;
-use runtime::mounts::MountsStatus;
-use runtime::reported::Watchdog;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::mounts::MountsStatus;
+use wallaby_runtime::reported::Watchdog;
 
 impl Monitor<'_> {
     /// Sets or clears this node's problem for a check, from any thread. Logs once when the check

@@ -9,12 +9,12 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use runtime::auth::Credentials;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
-use sql::Reply;
-use store::upload::{Content, Upload};
-use store::write::served;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use wallaby_sql::Reply;
+use wallaby_store::upload::{Content, Upload};
+use wallaby_store::write::served;
 
 pub(super) async fn load(
     slot: &Slot,

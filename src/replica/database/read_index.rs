@@ -14,9 +14,9 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey};
 use crate::slot::Slot;
-use mutants::Bug;
-use runtime::requests::{LeaderError, RequestError};
-use wal::Position;
+use wallaby_mutants::Bug;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_wal::Position;
 
 /// Waits until this node has applied every write that was acknowledged before the call.
 ///
@@ -64,7 +64,7 @@ pub(super) async fn read_index(
                         .read_index(index_key.purpose, ReadAt::Leader)
                         .await
                 }
-                Route::Remote { .. } if mutants::is(Bug::LocalReadIndex) => replica
+                Route::Remote { .. } if wallaby_mutants::is(Bug::LocalReadIndex) => replica
                     .store
                     .applied_state
                     .positions()

@@ -1,9 +1,9 @@
 //! The recent events and metrics of all nodes.
 
 use crate::slot::Slot;
-use consensus::recent::{SamplesRequest, ask_others, fetch_events};
-use runtime::events::Event;
-use transport::BoxFuture;
+use wallaby_consensus::recent::{SamplesRequest, ask_others, fetch_events};
+use wallaby_runtime::events::Event;
+use wallaby_transport::BoxFuture;
 
 /// What the members of the default database remember. Reading it needs no leader or quorum.
 #[derive(Clone, Copy)]

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use super::backup::pin_snapshot;
 use crate::slot::Slot;
-use runtime::blocking::blocking;
-use runtime::events::EventKind;
-use runtime::health_report::LoadProgress;
-use runtime::promises::Capacity;
-use runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
-use store::disk_space::reserve;
-use store::scratch::check_space_with_reserve;
-use store::upload::Upload;
-use wal::{ClusterVersion, Settings};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::events::EventKind;
+use wallaby_runtime::health_report::LoadProgress;
+use wallaby_runtime::promises::Capacity;
+use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use wallaby_store::disk_space::reserve;
+use wallaby_store::scratch::check_space_with_reserve;
+use wallaby_store::upload::Upload;
+use wallaby_wal::{ClusterVersion, Settings};
 
 /// Fills a new database from the backup of `-auto-restore`.
 #[derive(Clone, Copy)]

@@ -9,8 +9,8 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use runtime::auth::Credentials;
-use runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::requests::{LeaderError, RequestError};
 
 /// How a request behaves while no leader is known.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

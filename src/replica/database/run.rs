@@ -8,14 +8,14 @@ use super::routing::{NoLeaderPolicy, route_to_leader, run_on_leader};
 use crate::forwarding::messages::{Operation, OperationResult, ReadPurpose};
 use crate::forwarding::request_key::RequestKey;
 use crate::reads::ReadIndexKey;
-use runtime::auth::Credentials;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::outcomes::RequestClass;
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
-use sql::{Program, RequestKind, RqliteProgram};
-use store::reply_cache::CacheLookup;
-use store::write::served;
-use transport::BoxFuture;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
+use wallaby_sql::{Program, RequestKind, RqliteProgram};
+use wallaby_store::reply_cache::CacheLookup;
+use wallaby_store::write::served;
+use wallaby_transport::BoxFuture;
 
 impl Database {
     /// Runs a program. One of the kind [`RequestKind::Unified`] runs as a write if at least one of

@@ -1,8 +1,8 @@
 //! Runs the steps of a session on behalf of the node that received the request.
 //!
 //! The node divides the steps into segments, and has each run where it belongs (see
-//! [`sql::Segment`]). Every failure becomes the result of a step, so the session survives it: many
-//! connection pools cannot replace a connection that the server has closed.
+//! [`wallaby_sql::Segment`]). Every failure becomes the result of a step, so the session survives
+//! it: many connection pools cannot replace a connection that the server has closed.
 
 mod dispatch;
 mod unlocked;
@@ -14,20 +14,20 @@ use super::Database;
 use super::routing::run_on_leader;
 use crate::forwarding::messages::{Operation, OperationResult, SettingsReply, SettingsRequest};
 use crate::forwarding::session::{SessionOperation, SessionReply};
-use mutants::Bug;
-use runtime::active_requests::ActiveRequest;
-use runtime::client::Client;
-use runtime::outcomes::RequestClass;
-use runtime::requests::RequestError;
-use runtime::session::{
+use wallaby_mutants::Bug;
+use wallaby_runtime::active_requests::ActiveRequest;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
 };
-use sql::{
+use wallaby_sql::{
     Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
 };
-use store::transaction::cancelled;
-use transport::BoxFuture;
+use wallaby_store::transaction::cancelled;
+use wallaby_transport::BoxFuture;
 
 /// The results of a [`SessionRequest`].
 pub struct SessionResponse {
@@ -106,7 +106,7 @@ struct Runner {
 impl Database {
     /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
     /// are strictly serializable, except for the readers of a client with a weak
-    /// [`SessionLevel`](runtime::auth::SessionLevel).
+    /// [`SessionLevel`](wallaby_runtime::auth::SessionLevel).
     ///
     /// # Errors
     ///
@@ -382,7 +382,7 @@ impl Runner {
         if let Some(handle) = handle.filter(|_| !self.is_fetching) {
             self.release(handle);
             self.transaction = TransactionState::Aborted(error.code);
-            if mutants::is(Bug::AbortedTransactionContinues) {
+            if wallaby_mutants::is(Bug::AbortedTransactionContinues) {
                 self.end_transaction();
             }
         }

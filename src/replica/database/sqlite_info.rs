@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use super::status::Monitor;
-use pages::{PRAGMAS_SHOWN, library_version};
-use runtime::status::SqliteInfo;
-use sql::{Program, RequestKind, Rows, StatementResult, Value};
+use wallaby_pages::{PRAGMAS_SHOWN, library_version};
+use wallaby_runtime::status::SqliteInfo;
+use wallaby_sql::{Program, RequestKind, Rows, StatementResult, Value};
 
 impl Monitor<'_> {
     /// Returns SQLite's configuration, with the current value of `foreign_keys`. Waits briefly for

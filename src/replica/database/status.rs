@@ -9,12 +9,12 @@ use super::read_index::{READINESS, read_index};
 use crate::feed::retention::RetainedLog;
 use crate::replica::Replica;
 use crate::slot::Slot;
-use pages::StartLock;
-use runtime::changes::ChangeStatus;
-use runtime::requests::RequestError;
-use runtime::session::TransactionStats;
-use runtime::status::{MemberRole, MemberStatus, NodeStatus};
-use store::traced::TracedStage;
+use wallaby_pages::StartLock;
+use wallaby_runtime::changes::ChangeStatus;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::session::TransactionStats;
+use wallaby_runtime::status::{MemberRole, MemberStatus, NodeStatus};
+use wallaby_store::traced::TracedStage;
 
 /// A leader dials a missing member several times per second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
@@ -92,7 +92,7 @@ impl Monitor<'_> {
         let is_outside = match slot.cell.get() {
             None => slot.membership.cluster().is_none(),
             Some(replica) => {
-                let config = consensus::raft::membership(replica.group.consensus.raft());
+                let config = wallaby_consensus::raft::membership(replica.group.consensus.raft());
                 config.nodes().next().is_none()
                     && replica.group.consensus.contact().since_contact().is_none()
             }
@@ -140,7 +140,7 @@ impl Monitor<'_> {
 
     /// The Raft group, as [`TracedStage`] names it.
     #[must_use]
-    pub fn database_id(self) -> transport::GroupId {
+    pub fn database_id(self) -> wallaby_transport::GroupId {
         self.slot.id
     }
 

@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 use super::Changes;
 use super::log_page::PageRequest;
-use mutants::Bug;
-use runtime::changes::{FeedError, Gone};
-use runtime::requests::RequestError;
-use wal::{Delta, DeltaError, DeltaHeader};
+use wallaby_mutants::Bug;
+use wallaby_runtime::changes::{FeedError, Gone};
+use wallaby_runtime::requests::RequestError;
+use wallaby_wal::{Delta, DeltaError, DeltaHeader};
 
 /// A transaction that took effect.
 pub(crate) struct Commit {
@@ -180,14 +180,14 @@ impl CommitScanner {
             .is_some_and(|candidate| candidate.index <= index)
         {
             let rejected = std::mem::replace(&mut confirmed, self.candidates.pop_front());
-            let rejected = rejected.filter(|_| mutants::is(Bug::RejectedRowsDelivered));
+            let rejected = rejected.filter(|_| wallaby_mutants::is(Bug::RejectedRowsDelivered));
             self.commits.extend(rejected.map(Ok));
         }
         let confirmed = confirmed.filter(|commit| commit.index == index);
         let is_next = confirmed
             .as_ref()
             .is_some_and(|commit| commit.base_index() <= self.found_index);
-        if !is_next && !mutants::is(Bug::FeedGapIgnored) {
+        if !is_next && !wallaby_mutants::is(Bug::FeedGapIgnored) {
             let index = self.found_index;
             let unreachable = self.unreachable.take();
             self.commits

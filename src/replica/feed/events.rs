@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::Changes;
 use super::commits::{Commit, unreadable};
-use runtime::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
-use sql::{Change, ChangeDecoder, MalformedChanges};
-use wal::Delta;
+use wallaby_runtime::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
+use wallaby_sql::{Change, ChangeDecoder, MalformedChanges};
+use wallaby_wal::Delta;
 
 /// The events of one commit.
 pub(crate) struct CommitEvents {

@@ -11,12 +11,12 @@ use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
 use super::Changes;
-use raft_log::Entry;
-use raft_log::log::{Log, LogError};
-use runtime::blocking::blocking;
-use runtime::call::call;
-use runtime::request;
-use runtime::requests::RequestError;
+use wallaby_raft_log::Entry;
+use wallaby_raft_log::log::{Log, LogError};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::call;
+use wallaby_runtime::request;
+use wallaby_runtime::requests::RequestError;
 
 request!(LogPage, Bulk, PageRequest => LogPage);
 

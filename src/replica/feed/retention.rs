@@ -6,10 +6,10 @@
 use std::time::UNIX_EPOCH;
 
 use super::Changes;
-use runtime::changes::{ChangeStatus, LogSize, Retention};
-use runtime::checks::Problem;
-use store::disk_space::reserve;
-use wal::{CommitTime, Settings};
+use wallaby_runtime::changes::{ChangeStatus, LogSize, Retention};
+use wallaby_runtime::checks::Problem;
+use wallaby_store::disk_space::reserve;
+use wallaby_wal::{CommitTime, Settings};
 
 /// A node's log, and the readers of its changes at one point in time.
 pub(crate) struct RetainedLog<'a> {

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use pages::{SpillFile, Tenant};
-use runtime::blocking::blocking;
-use runtime::call::{Blob, CallError, call};
-use runtime::request;
-use runtime::tasks::Tasks;
-use sql::{DetachedRows, RowsLayout};
-use transport::Peer;
+use wallaby_pages::{SpillFile, Tenant};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::{Blob, CallError, call};
+use wallaby_runtime::request;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_sql::{DetachedRows, RowsLayout};
+use wallaby_transport::Peer;
 
 request!(ResultRows, Bulk, RowsRequest => Option<Blob>);
 
@@ -167,7 +167,7 @@ impl Drop for ReleaseOnDrop<'_> {
     }
 }
 
-const PIECE_BYTES: usize = runtime::memory::RESULT_PIECE_BYTES;
+const PIECE_BYTES: usize = wallaby_runtime::memory::RESULT_PIECE_BYTES;
 /// The pieces of one result that are in transit at a time.
 const WINDOW: usize = 16;
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);

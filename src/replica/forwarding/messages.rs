@@ -10,16 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::forwarding::large_results::{FetchError, LargeResults, Ticket};
 use crate::forwarding::session::{SessionOperation, SessionReply};
-use consensus::peers::wire::WireLogId;
-use runtime::auth::{Credentials, Permission};
-use runtime::blocking::blocking;
-use runtime::call::Call as _;
-use runtime::client::Client;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::request;
-use runtime::requests::{LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary};
-use sql::{Access, DetachedRows, Program, Reply, RequestKind, RowsLayout};
-use transport::{Peer, ProtocolVersion};
+use wallaby_consensus::peers::wire::WireLogId;
+use wallaby_runtime::auth::{Credentials, Permission};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::call::Call as _;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::request;
+use wallaby_runtime::requests::{
+    LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary,
+};
+use wallaby_sql::{Access, DetachedRows, Program, Reply, RequestKind, RowsLayout};
+use wallaby_transport::{Peer, ProtocolVersion};
 
 request!(Forward, Data, ForwardedRequest => ForwardedReply);
 request!(Load, Bulk, LoadStream);
@@ -115,7 +117,7 @@ pub(crate) struct SettingsReply {
     pub(crate) session_secret: Option<[u8; 32]>,
 }
 
-/// The part of a [`SqlRequest`](runtime::requests::SqlRequest) that the leader needs.
+/// The part of a [`SqlRequest`](wallaby_runtime::requests::SqlRequest) that the leader needs.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Run {
     pub(crate) program: Program,

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::forwarding::stream::MalformedFrame;
-use runtime::call::Rejection;
-use runtime::requests::RequestError;
-use transport::TransportError;
+use wallaby_runtime::call::Rejection;
+use wallaby_runtime::requests::RequestError;
+use wallaby_transport::TransportError;
 
 /// Why a stream between this node and a peer failed. The error is logged locally; the peer sees
 /// only a closed stream.

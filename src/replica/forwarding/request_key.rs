@@ -2,9 +2,9 @@
 
 use std::sync::OnceLock;
 
-use runtime::active_requests;
-use runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
-use runtime::requests::RequestError;
+use wallaby_runtime::active_requests;
+use wallaby_runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
+use wallaby_runtime::requests::RequestError;
 
 /// The idempotency key of a write that is being routed. It is stable across retries.
 #[derive(Debug)]

@@ -8,17 +8,17 @@ use openraft::async_runtime::WatchReceiver as _;
 use crate::forwarding::large_results::LargeResults;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, Operation};
 use crate::forwarding::stream::WriteForwarder;
-use consensus::Consensus;
-use runtime::active_requests;
-use runtime::call::{CallError, Rejection, call};
-use runtime::config::DatabaseConfig;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::environment::Environment;
-use runtime::health::Health;
-use runtime::idempotency_key::KeyGenerator;
-use runtime::requests::{LeaderError, RequestError};
-use sql::RequestKind;
-use transport::{Endpoint, TransportError};
+use wallaby_consensus::Consensus;
+use wallaby_runtime::active_requests;
+use wallaby_runtime::call::{CallError, Rejection, call};
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::idempotency_key::KeyGenerator;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_sql::RequestKind;
+use wallaby_transport::{Endpoint, TransportError};
 
 /// Where a request must be executed.
 pub(crate) enum Route {
@@ -170,7 +170,7 @@ impl Router {
         let (forwarder, has_key) = match &forwarded.work {
             Operation::Run(run) if !is_idempotent => (
                 Some(&self.forwarder),
-                run.key.is_some() || matches!(run.program, sql::Program::Session(_)),
+                run.key.is_some() || matches!(run.program, wallaby_sql::Program::Session(_)),
             ),
             Operation::Session(work) if work.waits_for_writer() => (Some(&self.forwarder), true),
             Operation::Session(_) => (Some(&self.transaction_forwarder), true),

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
-use sql::{Progress, Replay, Reply, Segment, StepError};
+use wallaby_runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use wallaby_sql::{Progress, Replay, Reply, Segment, StepError};
 
 /// What a session asks of another node.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -39,7 +39,7 @@ pub(crate) enum SessionOperation {
     Replay(Box<ReplayRequest>),
 }
 
-/// The steps of an [`UnlockedTransaction`](runtime::session::UnlockedTransaction).
+/// The steps of an [`UnlockedTransaction`](wallaby_runtime::session::UnlockedTransaction).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct ReplayRequest {
     pub(crate) handle: TransactionHandle,

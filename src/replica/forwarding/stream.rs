@@ -31,11 +31,11 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::forwarding::peer_error::PeerError;
-use runtime::call::{Call, CallError, open, receive as decode_response};
-use runtime::client::ClientKey;
-use runtime::request;
-use runtime::tasks::Tasks;
-use transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
+use wallaby_runtime::call::{Call, CallError, open, receive as decode_response};
+use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::request;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
 
 /// Opens the stream.
 #[derive(Debug, Deserialize, Serialize)]
@@ -117,7 +117,7 @@ impl WriteForwarder {
         }
     }
 
-    /// Forwards a write. Equivalent to [`runtime::call::call`].
+    /// Forwards a write. Equivalent to [`wallaby_runtime::call::call`].
     pub(crate) async fn call<C: Call>(
         &self,
         peer: &Peer,
@@ -503,7 +503,7 @@ const CLIENT_WRITES_MAX: usize = 1024;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use transport::{BoxFuture, Endpoint, EndpointOptions, Handler, PeerReplica, Security};
+    use wallaby_transport::{BoxFuture, Endpoint, EndpointOptions, Handler, PeerReplica, Security};
 
     fn frame(items: &[Item]) -> Bytes {
         let (mut frame, bodies) = encode(items);
@@ -520,7 +520,7 @@ mod tests {
             bind: "127.0.0.1:0".parse().expect("an address"),
             security: Security::Loopback,
             node,
-            versions: transport::VersionRange::SUPPORTED,
+            versions: wallaby_transport::VersionRange::SUPPORTED,
             cluster: None,
             keep_alive: LONG,
             idle_timeout: LONG,
@@ -603,8 +603,8 @@ mod tests {
         let endpoint = endpoint(1);
         leader.serve(Arc::new(UnresponsiveLeader));
         let peer = endpoint.peer(&leader.local_addr().to_string(), Some(2));
-        let peer = peer.with_header(transport::StreamHeader {
-            database: transport::GroupId::DEFAULT,
+        let peer = peer.with_header(wallaby_transport::StreamHeader {
+            database: wallaby_transport::GroupId::DEFAULT,
             from: 1,
             to: Some(3),
         });

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use runtime::blocking::blocking;
-use runtime::checks::{Check, Problem};
-use runtime::health_report::{BackupSetting, BackupSettings};
-use runtime::status::MemberRole;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health_report::{BackupSetting, BackupSettings};
+use wallaby_runtime::status::MemberRole;
 
 /// The check of one backup flag.
 pub(crate) struct BackupFlag {

@@ -4,12 +4,12 @@
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
 
 use crate::own_queries::read;
-use consensus::Consensus;
-use runtime::checks::{Check, Problem};
-use runtime::health::Health;
-use runtime::timers::Timer;
-use sql::Value;
-use store::watches::Watches;
+use wallaby_consensus::Consensus;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_sql::Value;
+use wallaby_store::watches::Watches;
 
 pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Consensus) {
     let mut seen = None;

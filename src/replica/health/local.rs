@@ -9,14 +9,14 @@ use super::mounts;
 use super::write_wait::WriteWait;
 use super::{HealthMonitor, dangling_keys, neighbours, schema_read};
 use crate::feed::retention::RetainedLog;
-use consensus::slow_disk;
-use runtime::checks::{Check, Problem};
-use runtime::config::{DatabaseConfig, HealthScope};
-use runtime::health_report::{ArchiveSummary, HealthReport};
-use runtime::mounts::MountsStatus;
-use runtime::outcomes::RequestClass;
-use runtime::status::{ArchiveStatus, MemberRole};
-use runtime::timers::Timer;
+use wallaby_consensus::slow_disk;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::config::{DatabaseConfig, HealthScope};
+use wallaby_runtime::health_report::{ArchiveSummary, HealthReport};
+use wallaby_runtime::mounts::MountsStatus;
+use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::status::{ArchiveStatus, MemberRole};
+use wallaby_runtime::timers::Timer;
 
 impl HealthMonitor {
     /// Evaluates the checks that need file access or several samples. It also makes sure that
@@ -73,7 +73,10 @@ impl HealthMonitor {
         let mut blocked_samples = 0_u64;
         let mut memory = MemoryMonitor::new(self.options.memory, self.options.health_scope);
         while self.health.failure().is_none() {
-            let schema_bytes = self.watches.readers().map_or(0, sql::Readers::schema_bytes);
+            let schema_bytes = self
+                .watches
+                .readers()
+                .map_or(0, wallaby_sql::Readers::schema_bytes);
             let problem = memory.sample(schema_bytes);
             reported.set(Check::Memory, problem);
             let is_blocked = self.watches.blocked.borrow().is_some();
@@ -262,7 +265,7 @@ fn peer_restore_pending() -> Problem {
     )
 }
 
-fn version_mismatch(error: &transport::TransportError) -> Problem {
+fn version_mismatch(error: &wallaby_transport::TransportError) -> Problem {
     Problem::warning(
         format!("A connection was rejected, because {error}."),
         "Run the same release on all nodes. See: wallaby help upgrade",
@@ -288,7 +291,7 @@ fn corruption(pages: &[String]) -> Option<Problem> {
     ))
 }
 
-fn log_corruption(log: &raft_log::log::Log) -> Option<Problem> {
+fn log_corruption(log: &wallaby_raft_log::log::Log) -> Option<Problem> {
     Some(Problem::warning(
         format!(
             "The Raft log is corrupt: {}.",

@@ -3,10 +3,10 @@
 //!
 //! A statement that exceeds a budget fails alone, and is no problem of the node.
 
-use runtime::config::HealthScope;
+use wallaby_runtime::config::HealthScope;
 
-use runtime::checks::Problem;
-use runtime::memory::MemoryLimit;
+use wallaby_runtime::checks::Problem;
+use wallaby_runtime::memory::MemoryLimit;
 
 /// Samples the memory of the process.
 pub(super) struct MemoryMonitor {
@@ -27,7 +27,7 @@ impl MemoryMonitor {
 
     /// Returns the current problem.
     pub(super) fn sample(&mut self, schema_bytes: u64) -> Option<Problem> {
-        let is_pinned = self.covers_process && pages::is_heap_pinned();
+        let is_pinned = self.covers_process && wallaby_pages::is_heap_pinned();
         self.pinned_samples = if is_pinned {
             self.pinned_samples + 1
         } else {
@@ -39,11 +39,11 @@ impl MemoryMonitor {
                 "See the checks contention and runaway, or restart with a higher -memory-limit.",
             ));
         }
-        let schema_bytes_max = sql::schema_bytes_max();
+        let schema_bytes_max = wallaby_sql::schema_bytes_max();
         let limit_mib = self.limit.bytes() >> 20;
         let resident_mib = self
             .covers_process
-            .then(platform::resident_bytes)
+            .then(wallaby_platform::resident_bytes)
             .flatten()
             .unwrap_or(0)
             >> 20;
@@ -52,7 +52,7 @@ impl MemoryMonitor {
                 format!("The process uses {resident_mib} MiB of its {limit_mib} MiB."),
                 "Raise -memory-limit, or remove the flags that override its defaults.",
             )
-        } else if let (bytes, Some(bytes_max)) = pages::page_hash_bytes()
+        } else if let (bytes, Some(bytes_max)) = wallaby_pages::page_hash_bytes()
             && bytes > bytes_max
             && self.covers_process
         {

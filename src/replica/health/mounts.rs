@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use crate::mount_registry::{Claim, SILENCE_AGE_MAX};
-use mount_protocol::CommandState;
-use runtime::checks::{Check, Problem};
-use runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wallaby_mount_protocol::CommandState;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::mounts::{MountState, MountStatus, MountsStatus};
 
 pub(super) fn check(
     status: &MountsStatus,

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pages::Shortage;
-use runtime::checks::Problem;
+use wallaby_pages::Shortage;
+use wallaby_runtime::checks::Problem;
 
 pub(super) fn contention() -> Option<Problem> {
     let shortages = Shortage::recent(SHOWN_FOR);
@@ -26,7 +26,7 @@ pub(super) fn contention() -> Option<Problem> {
 }
 
 pub(super) fn runaway() -> Option<Problem> {
-    let runaways = sql::watchdog::runaways();
+    let runaways = wallaby_sql::watchdog::runaways();
     let names = runaways
         .iter()
         .map(|runaway| runaway.tenant.name().unwrap_or("default"));

@@ -1,9 +1,9 @@
 //! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
 
-use consensus::progress::PeerHealth;
-use runtime::checks::Problem;
-use runtime::status::{MemberStatus, Progress};
-use transport::TransportError;
+use wallaby_consensus::progress::PeerHealth;
+use wallaby_runtime::checks::Problem;
+use wallaby_runtime::status::{MemberStatus, Progress};
+use wallaby_transport::TransportError;
 
 /// Whether the voters that respond to this node are a majority.
 pub(super) fn has_quorum(members: &[MemberStatus], is_unreachable: impl Fn(u64) -> bool) -> bool {

@@ -7,12 +7,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::own_queries::read;
-use runtime::checks::{Check, Problem};
-use runtime::health::Health;
-use runtime::timers::Timer;
-use sql::Value;
-use store::disk_space::DiskSpace;
-use store::watches::Watches;
+use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::Health;
+use wallaby_runtime::timers::Timer;
+use wallaby_sql::Value;
+use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::watches::Watches;
 
 pub(super) async fn monitor(health: &Health, watches: &Watches, disk_space: &DiskSpace) {
     let mut failures = 0_u32;

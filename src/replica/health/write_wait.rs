@@ -7,11 +7,11 @@
 use std::time::{Duration, Instant};
 
 use super::HealthMonitor;
-use runtime::active_requests::describe_client;
-use runtime::checks::Problem;
-use store::in_flight::ChunkedPhase;
-use store::stages::Stage;
-use store::write::{Activity, Executing};
+use wallaby_runtime::active_requests::describe_client;
+use wallaby_runtime::checks::Problem;
+use wallaby_store::in_flight::ChunkedPhase;
+use wallaby_store::stages::Stage;
+use wallaby_store::write::{Activity, Executing};
 
 /// Evaluates the check from one sample to the next.
 pub(super) struct WriteWait {
@@ -239,7 +239,7 @@ impl HealthMonitor {
     }
 }
 
-fn statements_path(tenant: &pages::Tenant) -> String {
+fn statements_path(tenant: &wallaby_pages::Tenant) -> String {
     let prefix = tenant.name().map(|name| format!("/d/{name}"));
     prefix.unwrap_or_default() + "/statements"
 }

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use runtime::requests::{LoadOptions, RequestError};
-use sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
-use store::scratch::{Scratch, check_space, free_bytes};
-use store::upload::{Content, Upload, failed};
-use store::writer_thread::LoadSource;
-use wal::Settings;
+use wallaby_runtime::requests::{LoadOptions, RequestError};
+use wallaby_sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
+use wallaby_store::scratch::{Scratch, check_space, free_bytes};
+use wallaby_store::upload::{Content, Upload, failed};
+use wallaby_store::writer_thread::LoadSource;
+use wallaby_wal::Settings;
 
 /// An upload and the context needed to prepare it for loading.
 pub(crate) struct Preparation {
@@ -98,7 +98,7 @@ impl Preparation {
             }
             path = scratch()?;
             let available = free_bytes(dir)?.saturating_sub(self.reserve_bytes);
-            let built = sql::build(
+            let built = wallaby_sql::build(
                 &script,
                 &path,
                 (self.page_bytes, self.bytes_max.min(available)),
@@ -111,13 +111,13 @@ impl Preparation {
         } else if only_if_empty && !self.is_empty {
             return Err(RequestError::InvalidInput(NOT_EMPTY.to_owned()));
         } else if self.upload.is_verified()
-            && !sql::needs_conversion(&path, self.page_bytes).map_err(validation_error)?
+            && !wallaby_sql::needs_conversion(&path, self.page_bytes).map_err(validation_error)?
         {
             return Ok((whole(path), notices));
         }
         let converted = scratch()?;
         let bytes = path.metadata().map_err(|error| failed(&error))?.len();
-        let valid = sql::validate(
+        let valid = wallaby_sql::validate(
             &path,
             check_space(dir, bytes).is_ok().then_some(&converted),
             self.page_bytes,

@@ -17,23 +17,23 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
 use super::Loads;
-use pages::{LoadFile, SpooledBytes, SubmittedPages};
-use raft_log::LeaderId;
-use runtime::blocking::blocking;
-use runtime::client::ClientKey;
-use runtime::health_report::LoadProgress;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LeaderError, RequestError};
-use sql::CancelToken;
-use store::reply_cache::CacheLookup;
-use store::reservation::Reservation;
-use store::snapshot::PinnedSnapshot;
-use store::upload::failed;
-use store::write::WriteResult;
-use store::write::submit_lock::SubmitLock;
-use store::writer_thread::{Load, LoadKind, LoadSource, LoadStep};
-use wal::format::frame_bytes;
-use wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_pages::{LoadFile, SpooledBytes, SubmittedPages};
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::health_report::LoadProgress;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_sql::CancelToken;
+use wallaby_store::reply_cache::CacheLookup;
+use wallaby_store::reservation::Reservation;
+use wallaby_store::snapshot::PinnedSnapshot;
+use wallaby_store::upload::failed;
+use wallaby_store::write::WriteResult;
+use wallaby_store::write::submit_lock::SubmitLock;
+use wallaby_store::writer_thread::{Load, LoadKind, LoadSource, LoadStep};
+use wallaby_wal::format::frame_bytes;
+use wallaby_wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 /// One load of a file.
 pub(super) struct FileLoad<'a> {

@@ -6,8 +6,8 @@ use std::fs::{self, Metadata};
 use std::path::Path;
 use std::time::Duration;
 
-use pages::{StartLock, reading_processes};
-use runtime::status::DiskUsage;
+use wallaby_pages::{StartLock, reading_processes};
+use wallaby_runtime::status::DiskUsage;
 
 /// What a status report needs from the disk.
 #[derive(Clone, Debug, Default)]

@@ -15,8 +15,8 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 
 use super::Maintenance;
 use crate::feed::retention::RetainedLog;
-use mutants::Bug;
-use runtime::timers::Timer;
+use wallaby_mutants::Bug;
+use wallaby_runtime::timers::Timer;
 
 impl Maintenance {
     /// Purges after each checkpoint record, and when disk space is needed.
@@ -33,7 +33,7 @@ impl Maintenance {
                 .borrow_and_update()
                 .as_ref()
                 .map(|record| record.applied.index);
-            if mutants::is(Bug::PurgedBeforeRecord) {
+            if wallaby_mutants::is(Bug::PurgedBeforeRecord) {
                 upto = Some(self.applied_state.positions().index());
             }
             match (upto, self.disk_space.log_excess_bytes(request.needed_bytes)) {
@@ -49,7 +49,7 @@ impl Maintenance {
                 () = requests.arrived() => {}
                 () = self.health.timers.wait(Timer::Purge) => {}
                 () = tokio::time::sleep(SNAPSHOT_DELAY),
-                    if mutants::is(Bug::PurgedBeforeRecord) => {}
+                    if wallaby_mutants::is(Bug::PurgedBeforeRecord) => {}
             }
         }
     }

@@ -15,19 +15,19 @@ use super::link::{Disconnect, Link, Output};
 use super::{ANY_FILE, MountRequest, Mounts, follow, lease, write};
 use crate::mount_registry::ConnectedMount;
 use crate::settings_leader::WRITE_TIMEOUT;
-use consensus::recover_cluster::recovered_from;
-use mount_protocol::{
+use wallaby_consensus::recover_cluster::recovered_from;
+use wallaby_mount_protocol::{
     Activity, Decoder, Description, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome,
 };
-use raft_log::LeaderId;
-use runtime::auth::Permission;
-use runtime::blocking::blocking;
-use runtime::mounts::MountState;
-use runtime::pool::Permit;
-use runtime::requests::{LeaderError, RequestError};
-use store::settings::Change;
-use transport::BoxFuture;
-use wal::PageSize;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::mounts::MountState;
+use wallaby_runtime::pool::Permit;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_store::settings::Change;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::PageSize;
 
 impl Mounts {
     /// Starts serving a mount, and returns the bytes to send to it.

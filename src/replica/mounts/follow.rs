@@ -10,12 +10,12 @@ use tokio::time::{Duration, Instant, sleep_until, timeout};
 
 use super::link::{Disconnect, Link};
 use crate::feed::commits::CommitScanner;
-use mount_protocol::{LeaderMessage, MountMessage, PAGES_BYTES_MAX, Page, Update};
-use runtime::blocking::blocking;
-use runtime::changes::FeedError;
-use runtime::requests::LeaderError;
-use store::snapshot::PinnedSnapshot;
-use wal::PageNumber;
+use wallaby_mount_protocol::{LeaderMessage, MountMessage, PAGES_BYTES_MAX, Page, Update};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::changes::FeedError;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_store::snapshot::PinnedSnapshot;
+use wallaby_wal::PageNumber;
 
 /// Serves `Follow` until the next `Follow` or `Pause`.
 pub(super) async fn serve(

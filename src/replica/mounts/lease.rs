@@ -15,12 +15,12 @@ use super::Mounts;
 use super::link::{Disconnect, Link};
 use crate::mount_registry::Claim;
 use crate::settings_leader::WRITE_TIMEOUT;
-use mount_protocol::{CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountId};
-use raft_log::LeaderId;
-use runtime::requests::LeaderError;
-use store::settings::Change;
-use store::writer_thread::submit::Rejection;
-use wal::MountLease;
+use wallaby_mount_protocol::{CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountId};
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_store::settings::Change;
+use wallaby_store::writer_thread::submit::Rejection;
+use wallaby_wal::MountLease;
 
 /// A mount's latest message about the lease.
 #[derive(Clone)]

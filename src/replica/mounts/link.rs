@@ -8,13 +8,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::Mounts;
 use crate::mount_registry::MountRegistration;
-use mount_protocol::{Activity, FrameError, LeaderMessage, MountId, Update, frame};
-use raft_log::LeaderId;
-use runtime::auth::Permission;
-use runtime::changes::FeedError;
-use runtime::client::Client;
-use runtime::requests::LeaderError;
-use wal::PageSize;
+use wallaby_mount_protocol::{Activity, FrameError, LeaderMessage, MountId, Update, frame};
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::changes::FeedError;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_wal::PageSize;
 
 /// One connected mount.
 pub(super) struct Link<'a> {

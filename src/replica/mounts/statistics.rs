@@ -8,11 +8,11 @@ use tokio::sync::Notify;
 
 use crate::own_queries::read;
 use crate::settings_leader::WRITE_TIMEOUT;
-use runtime::requests::LeaderError;
-use runtime::tasks::Tasks;
-use sql::{Program, RequestKind, Value};
-use store::watches::Watches;
-use store::write::WriteQueue;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_sql::{Program, RequestKind, Value};
+use wallaby_store::watches::Watches;
+use wallaby_store::write::WriteQueue;
 
 /// Compares the statistics after the commits of mounts.
 pub(super) struct StatisticsWatch {

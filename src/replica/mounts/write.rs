@@ -11,18 +11,18 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::link::{Disconnect, Link};
-use mount_protocol::{
+use wallaby_mount_protocol::{
     Activity, HEARTBEAT_INTERVAL, LeaderMessage, LockEvent, MountMessage, Page, Submission,
 };
-use pages::{FullReason, SpooledBytes, SubmitError, SubmittedPages};
-use runtime::blocking::blocking;
-use runtime::requests::LeaderError;
-use store::disk_space::reserve;
-use store::hold_timer::HoldTimer;
-use store::write::submit_lock::SubmitLock;
-use store::writer_thread::Job;
-use store::writer_thread::submit::{Rejection, Submit};
-use wal::PageNumber;
+use wallaby_pages::{FullReason, SpooledBytes, SubmitError, SubmittedPages};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_store::disk_space::reserve;
+use wallaby_store::hold_timer::HoldTimer;
+use wallaby_store::write::submit_lock::SubmitLock;
+use wallaby_store::writer_thread::Job;
+use wallaby_store::writer_thread::submit::{Rejection, Submit};
+use wallaby_wal::PageNumber;
 
 pub(super) async fn serve(
     link: &Link<'_>,

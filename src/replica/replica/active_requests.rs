@@ -5,14 +5,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::replica::Replica;
-use pages::Tenant;
-use runtime::active_requests::{ActiveRequestReport, RequestInfo};
-use runtime::auth::{Credentials, Permission, UserDatabases};
-use runtime::call::call;
-use runtime::client::Client;
-use runtime::request;
-use sql::watchdog::{Runaway, runaways};
-use store::transaction::cancelled;
+use wallaby_pages::Tenant;
+use wallaby_runtime::active_requests::{ActiveRequestReport, RequestInfo};
+use wallaby_runtime::auth::{Credentials, Permission, UserDatabases};
+use wallaby_runtime::call::call;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::request;
+use wallaby_sql::watchdog::{Runaway, runaways};
+use wallaby_store::transaction::cancelled;
 
 request!(ActiveRequests, Control, ActiveRequestsQuery => Vec<ActiveRequestReport>);
 

@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::replica::Replica;
-use runtime::blocking::blocking;
-use store::transaction::lost;
-use store::writer_thread::Job;
+use wallaby_runtime::blocking::blocking;
+use wallaby_store::transaction::lost;
+use wallaby_store::writer_thread::Job;
 
 impl Replica {
     pub(crate) async fn close(self: &Arc<Self>, deadline: Instant) {

@@ -17,18 +17,20 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::replica::Replica;
-use raft_log::{log_id_of, position_of};
-use runtime::active_requests;
-use runtime::auth::Permission;
-use runtime::client::Client;
-use runtime::counters::NodeCounter;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::logins::LoginError;
-use runtime::requests::{LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary};
-use sql::{Program, Reply, RequestKind};
-use store::write::served;
-use transport::{BoxFuture, FrameReader};
-use wal::Position;
+use wallaby_raft_log::{log_id_of, position_of};
+use wallaby_runtime::active_requests;
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::client::Client;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::requests::{
+    LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary,
+};
+use wallaby_sql::{Program, Reply, RequestKind};
+use wallaby_store::write::served;
+use wallaby_transport::{BoxFuture, FrameReader};
+use wallaby_wal::Position;
 
 /// Sends the requests that a [`ReadIndexBatcher`] has collected.
 pub(crate) async fn send_requests(replica: Arc<Replica>, runner: ReadIndexRunner) {

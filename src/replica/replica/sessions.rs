@@ -7,13 +7,13 @@ use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
 use crate::forwarding::router::Route;
 use crate::forwarding::session::{SessionOperation, SessionReply};
 use crate::replica::Replica;
-use runtime::auth::Credentials;
-use runtime::call::call;
-use runtime::requests::LeaderError;
-use runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
-use sql::{HeldReader, Segment};
-use store::transaction::{Location, ReadTransaction};
-use store::transactions::ReaderSlot;
+use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::call::call;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use wallaby_sql::{HeldReader, Segment};
+use wallaby_store::transaction::{Location, ReadTransaction};
+use wallaby_store::transactions::ReaderSlot;
 
 impl Replica {
     /// Performs `work` on the leader.

@@ -4,8 +4,8 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::replica::Replica;
-use runtime::status::{MemberRole, NodeStatus};
-use sql::Readers;
+use wallaby_runtime::status::{MemberRole, NodeStatus};
+use wallaby_sql::Readers;
 
 impl Replica {
     pub(crate) fn fill(&self, status: &mut NodeStatus) {

@@ -21,23 +21,23 @@ use crate::restore::Restore;
 use crate::scrub::Scrubber;
 use crate::settings_leader::SettingsLeader;
 use crate::transactions::TransactionService;
-use consensus::group::RaftGroup;
-use consensus::leadership_transfer::TransferHooks;
-use consensus::peers::snapshot_receiver::{SPOOL_RETENTION, SnapshotReceiver};
-use runtime::environment::Environment;
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::idempotency_key::KeyGenerator;
-use runtime::tasks::Tasks;
-use runtime::timers::{Timer, Timers};
-use store::applied_state::AppliedStateTracker;
-use store::gate::Origin;
-use store::identity::random_u64;
-use store::open::{Store, StoreResources};
-use store::recovery::Recovered;
-use store::traced::TracedBatches;
-use store::write::WriteQueue;
-use wal::ClusterId;
+use wallaby_consensus::group::RaftGroup;
+use wallaby_consensus::leadership_transfer::TransferHooks;
+use wallaby_consensus::peers::snapshot_receiver::{SPOOL_RETENTION, SnapshotReceiver};
+use wallaby_runtime::environment::Environment;
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::idempotency_key::KeyGenerator;
+use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::timers::{Timer, Timers};
+use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::gate::Origin;
+use wallaby_store::identity::random_u64;
+use wallaby_store::open::{Store, StoreResources};
+use wallaby_store::recovery::Recovered;
+use wallaby_store::traced::TracedBatches;
+use wallaby_store::write::WriteQueue;
+use wallaby_wal::ClusterId;
 
 impl Slot {
     /// Starts the writer thread, Raft and the background tasks on top of the recovered state.
@@ -138,7 +138,7 @@ impl Slot {
         let mounts = Mounts::new(
             &env, &store, consensus, registry, &restore, &leader, &changes, &writes,
         );
-        let has_member_list = self.id == transport::GroupId::DEFAULT;
+        let has_member_list = self.id == wallaby_transport::GroupId::DEFAULT;
         let scrubber = Scrubber::new(&env, &store, &self.membership, has_member_list);
         let maintenance = Maintenance::new(&env, &store, &group, archive(), &changes);
         let loads = Loads::new(

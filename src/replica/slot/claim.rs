@@ -1,14 +1,14 @@
 //! The first step of opening a database: taking its directory, and learning its identity there.
 
-use consensus::recover_cluster::{recover_from_peers_file, recovered_from};
-use runtime::blocking::blocking;
-use runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
-use runtime::error::Error;
-use store::data_dir::take_data_dir;
-use store::identity::{Identity, own_cluster};
-use store::rebuild;
-use transport::{BoxFuture, GroupId};
-use wal::ClusterId;
+use wallaby_consensus::recover_cluster::{recover_from_peers_file, recovered_from};
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
+use wallaby_runtime::error::Error;
+use wallaby_store::data_dir::take_data_dir;
+use wallaby_store::identity::{Identity, own_cluster};
+use wallaby_store::rebuild;
+use wallaby_transport::{BoxFuture, GroupId};
+use wallaby_wal::ClusterId;
 
 /// A data directory that holds a replica of the right database, or is ready for a new one.
 pub struct ClaimedDirectory {

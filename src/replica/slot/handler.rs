@@ -18,28 +18,30 @@ use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
 use crate::replica::Replica;
 use crate::replica::active_requests::report_active_requests;
-use consensus::join_auth::HasUsersRequest;
-use consensus::peers::wire;
-use consensus::peers::wire::{
+use wallaby_consensus::join_auth::HasUsersRequest;
+use wallaby_consensus::peers::wire;
+use wallaby_consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
     JoinReply, JoinRequest, PreVote, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
-use consensus::progress::{ProgressReport, ProgressRequest};
-use consensus::raft::leader_addr;
-use consensus::recent::{SamplesRequest, serve_events};
-use consensus::remains::RemainsRequest;
-use consensus::resignation::{LatestSync, SyncTimeRequest};
-use consensus::rollback::LogEndRequest;
-use consensus::{lost_quorum, match_index};
-use runtime::auth::Permission;
-use runtime::blocking::{blocking, blocking_in_place};
-use runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
-use runtime::counters::NodeCounter;
-use runtime::health_report::HealthReport;
-use runtime::requests::RequestError;
-use sql::{Program, RequestKind};
-use store::repair::{AppliedIndexRequest, Repairs};
-use transport::{BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica};
+use wallaby_consensus::progress::{ProgressReport, ProgressRequest};
+use wallaby_consensus::raft::leader_addr;
+use wallaby_consensus::recent::{SamplesRequest, serve_events};
+use wallaby_consensus::remains::RemainsRequest;
+use wallaby_consensus::resignation::{LatestSync, SyncTimeRequest};
+use wallaby_consensus::rollback::LogEndRequest;
+use wallaby_consensus::{lost_quorum, match_index};
+use wallaby_runtime::auth::Permission;
+use wallaby_runtime::blocking::{blocking, blocking_in_place};
+use wallaby_runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::health_report::HealthReport;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::{Program, RequestKind};
+use wallaby_store::repair::{AppliedIndexRequest, Repairs};
+use wallaby_transport::{
+    BoxFuture, FRAME_BYTES_MAX, FrameReader, FrameWriter, Handler, PeerReplica,
+};
 
 /// Serves the peers of one slot, also while it has no replica.
 #[derive(Clone)]

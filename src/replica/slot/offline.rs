@@ -5,15 +5,15 @@
 use std::path::PathBuf;
 
 use super::claim::ClaimedDirectory;
-use pages::StartLock;
-use raft_log::log::Log;
-use runtime::blocking::blocking;
-use runtime::config::{DatabaseConfig, NodeConfig};
-use runtime::error::Error;
-use store::identity::Identity;
-use store::recovery::{is_log_lost, reconcile, recover, recover_without_log};
-use transport::{BoxFuture, GroupId};
-use wal::{ClusterId, Position, Settings};
+use wallaby_pages::StartLock;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
+use wallaby_runtime::error::Error;
+use wallaby_store::identity::Identity;
+use wallaby_store::recovery::{is_log_lost, reconcile, recover, recover_without_log};
+use wallaby_transport::{BoxFuture, GroupId};
+use wallaby_wal::{ClusterId, Position, Settings};
 
 /// The state of a data directory after crash recovery.
 pub struct Offline {

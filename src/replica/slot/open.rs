@@ -9,16 +9,16 @@ use super::handler::PeerHandler;
 use super::state::SlotState;
 use super::{Slot, supervisor};
 use crate::replica::Replica;
-use consensus::membership::BootstrapAction;
-use consensus::relocation;
-use raft_log::log::Files;
-use runtime::blocking::blocking;
-use runtime::error::Error;
-use store::data_dir::expect_no_foreign_copy;
-use store::disk_space::BlockedOperation;
-use store::recovery::{Recovered, recover};
-use transport::{BoxFuture, Endpoint};
-use wal::{ClusterId, ClusterVersion};
+use wallaby_consensus::membership::BootstrapAction;
+use wallaby_consensus::relocation;
+use wallaby_raft_log::log::Files;
+use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::error::Error;
+use wallaby_store::data_dir::expect_no_foreign_copy;
+use wallaby_store::disk_space::BlockedOperation;
+use wallaby_store::recovery::{Recovered, recover};
+use wallaby_transport::{BoxFuture, Endpoint};
+use wallaby_wal::{ClusterId, ClusterVersion};
 
 impl Slot {
     /// Opens the replica. If it must first find its cluster or wait for disk space, that continues

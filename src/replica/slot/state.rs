@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::replica::Replica;
-use runtime::health::PanicGuard;
+use wallaby_runtime::health::PanicGuard;
 
 /// Holds a replica while it is open.
 #[derive(Default)]

@@ -11,9 +11,9 @@ use super::Slot;
 use super::open::{open_replica, recover_files, recover_when_space_available};
 use super::state::SlotState;
 use crate::replica::Replica;
-use runtime::counters::NodeCounter;
-use runtime::error::Error;
-use store::disk_space::BlockedOperation;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::error::Error;
+use wallaby_store::disk_space::BlockedOperation;
 
 /// Reopens the replica whenever it fails, until the slot fails.
 pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
@@ -78,7 +78,7 @@ async fn reopen(
                 break recover_when_space_available(slot, cluster).await?;
             }
             // A restart would meet the same reader, so exiting would not help.
-            Err(Error::Sqlite(error @ pages::Error::InUse { .. })) => {
+            Err(Error::Sqlite(error @ wallaby_pages::Error::InUse { .. })) => {
                 let cause = format!("{cause}; {error}");
                 let closing = None;
                 slot.cell.set(SlotState::Failed { cause, closing });

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mutants::Bug;
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::ffi;
 use rusqlite::types::ValueRef;
+use wallaby_mutants::Bug;
 
 use super::catalog::{SchemaCatalog, Table};
 use super::record::{RecordWriter, ResetReason};
@@ -179,7 +179,7 @@ impl Recorder {
     pub(crate) fn roll_back_to(&mut self, depth: usize) {
         if let Some(recording) = &mut self.transaction
             && let Some(savepoint) = recording.savepoints.get(depth)
-            && !mutants::is(Bug::RolledBackRowsPublished)
+            && !wallaby_mutants::is(Bug::RolledBackRowsPublished)
         {
             recording.spool.0.truncate(savepoint.bytes);
             recording.tables.truncate(savepoint.tables);

@@ -6,7 +6,7 @@ use std::path::Path;
 use rusqlite::ffi;
 
 use crate::failure::{Failure, NO_SPACE};
-use pages::{SpooledBytes, Tenant};
+use wallaby_pages::{SpooledBytes, Tenant};
 
 /// The limits on the captured changes of one transaction.
 #[derive(Clone, Copy, Debug)]

@@ -3,8 +3,8 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;
 
-use pages::catch_callback_panic;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::catch_callback_panic;
 
 use super::{call_function, last_failure};
 use crate::action::Action;

@@ -4,9 +4,9 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
 
-use pages::{HeapLimitExemption, catch_callback_panic};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
+use wallaby_pages::{HeapLimitExemption, catch_callback_panic};
 
 use super::last_failure;
 use crate::changes::recorder::{Capture, Image, Recorder};

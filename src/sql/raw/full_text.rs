@@ -4,8 +4,8 @@ use std::ffi::{c_char, c_int, c_void};
 use std::ops::Range;
 use std::{ptr, slice};
 
-use pages::{HeapCharge, catch_callback_panic};
 use rusqlite::{Connection, ffi};
+use wallaby_pages::{HeapCharge, catch_callback_panic};
 
 use super::{Prepared, UTF8, bytes_of, call_function, text_of};
 use crate::failure::Failure;

@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::ffi::{CStr, c_int};
 
-use pages::catch_callback_panic;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::vtab::{
     Context, Filters, IndexConstraintOp, IndexInfo, Module, VTab, VTabConfig, VTabConnection,
     VTabCursor,
 };
 use rusqlite::{Connection, ffi};
+use wallaby_pages::catch_callback_panic;
 
 use crate::failure::Failure;
 use crate::values::Value;

@@ -57,7 +57,7 @@ impl Connections {
         let is_too_large = |idle: &VecDeque<Reader>| {
             idle.len() > 1 && idle.iter().map(Reader::heap_bytes).sum::<u64>() > idle_bytes_max
         };
-        let is_scarce = pages::heap_bytes() > bytes_max;
+        let is_scarce = wallaby_pages::heap_bytes() > bytes_max;
         let mut idle = self.idle.lock();
         reader.heap().set_idle(true);
         idle.push_back(reader);
@@ -105,7 +105,7 @@ impl Connections {
 
 /// The part of SQLite's heap for the schemas and caches of the pool.
 fn bytes_max() -> u64 {
-    pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / 8)
+    wallaby_pages::heap_bytes_max().map_or(u64::MAX, |heap_bytes| heap_bytes / 8)
 }
 
 /// One connection for a long query, and one for the short ones.

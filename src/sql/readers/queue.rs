@@ -23,7 +23,7 @@ use super::{HeldReader, ReadResult, ReadersLoad, Source};
 use crate::cancellation::CancelToken;
 use crate::program::Program;
 use crate::watchdog::{ThreadRole, count_runaways};
-use pages::Tenant;
+use wallaby_pages::Tenant;
 
 #[derive(Default)]
 pub(super) struct ReadQueue {

@@ -18,7 +18,7 @@ use crate::session::progress::{SessionState, Stop};
 use crate::session::step::{ErrorCode, StepError};
 use crate::values::Reply;
 use crate::writer::SetupError;
-use pages::CorruptPage;
+use wallaby_pages::CorruptPage;
 
 /// A connection with the read transaction or suspended query of a session. Dropping it ends both.
 pub struct HeldReader {

@@ -251,7 +251,7 @@ impl Pool {
             }
         }));
         // Closing a connection calls back too, and the next job may be another database's.
-        let _ = catch_unwind(pages::resume_callback_panic);
+        let _ = catch_unwind(wallaby_pages::resume_callback_panic);
         self.queue.lock().finish(lane, limit, started);
         self.finished.notify_all();
     }

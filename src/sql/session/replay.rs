@@ -12,7 +12,7 @@ use super::progress::{CommitTag, Fallback, SessionState};
 use super::step::{Condition, Step, StepAction, StepOutcome};
 use crate::repeatable::{Inputs, RandomSecret};
 use crate::tokens::Keyword;
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 /// The statements that a transaction has run, and what its client has seen of them.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -144,7 +144,8 @@ impl Replay {
 fn digest(outcome: &StepOutcome) -> Option<u128> {
     let seen = match outcome {
         StepOutcome::Executed(execution) => {
-            let count = (!mutants::is(Bug::RowCountNotCompared)).then_some(execution.rows_affected);
+            let count =
+                (!wallaby_mutants::is(Bug::RowCountNotCompared)).then_some(execution.rows_affected);
             Ok((&execution.columns, &execution.rows, count))
         }
         other => Err(other),

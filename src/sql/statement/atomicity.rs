@@ -13,8 +13,8 @@ use std::ffi::CString;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use mutants::Bug;
 use rusqlite::{Connection, ffi};
+use wallaby_mutants::Bug;
 
 use super::{Executor, Scope, SubStatement, prepare_mode, run_mode};
 use crate::authorizer::Mode;
@@ -195,7 +195,7 @@ impl Run<'_> {
                 Some(next) if is_opaque => next,
                 _ => lengths.after(&limits, failure, &self.statement.sql, calls_functions)?,
             };
-            if undo == Undo::Savepoint && !mutants::is(Bug::RetryNotUndone) {
+            if undo == Undo::Savepoint && !wallaby_mutants::is(Bug::RetryNotUndone) {
                 self.executor.control.restart_statement(connection)?;
                 self.executor.reload_schema(connection)?;
             }
@@ -246,7 +246,7 @@ impl Run<'_> {
 
     /// Whether the changes of the statement must be taken back after `failure`.
     fn must_undo(&self, failure: &Failure) -> bool {
-        if self.single.is_protected || mutants::is(Bug::FailedWriteKept) {
+        if self.single.is_protected || wallaby_mutants::is(Bug::FailedWriteKept) {
             matches!(failure.code, RESULT_TOO_LARGE | ffi::SQLITE_TOOBIG)
                 || patterns::is_pattern_too_long(failure)
         } else {

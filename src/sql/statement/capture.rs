@@ -20,7 +20,7 @@ impl Executor {
     /// Discards a parsed schema that may be wrong, and applies the current capture setting. No
     /// transaction may be open.
     pub(crate) fn prepare_write(&mut self, connection: &Connection) -> Result<(), Failure> {
-        if pages::take_dropped(connection) {
+        if wallaby_pages::take_dropped(connection) {
             self.control.parsed_schema = ParsedSchema::Changed;
         }
         if self.control.parsed_schema != ParsedSchema::Committed
@@ -189,7 +189,7 @@ impl Executor {
             // Capture makes a DELETE journal every page, so the writer must retry it without.
             if failure.code == ffi::SQLITE_FULL
                 && self.tracker.is_large_delete()
-                && let Some(error) = pages::take_temporary_file_error()
+                && let Some(error) = wallaby_pages::take_temporary_file_error()
             {
                 failure = Failure::new(NO_SPACE, error.to_string());
             }

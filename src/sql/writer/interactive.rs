@@ -74,7 +74,7 @@ impl Writer {
         let guard = &self.executor.guard;
         // The size is on page 1, whose reads the page rule does not track.
         if guard.has_read_size.swap(false, Ordering::Relaxed) {
-            pages::wait_for_pending_commits(connection);
+            wallaby_pages::wait_for_pending_commits(connection);
         }
         if progress.stop == Stop::Commit
             && guard.tenant.blocks_writes()

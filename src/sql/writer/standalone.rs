@@ -17,7 +17,7 @@ use crate::run_time::time_limit_exceeded;
 use crate::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, Statement, StatementResult};
 use crate::{parameters, temporary};
-use pages::CommitDecision;
+use wallaby_pages::CommitDecision;
 
 impl Writer {
     /// Commits a transaction that changes no data, so that the caller can replicate metadata with

@@ -16,13 +16,13 @@ use std::path::Path;
 
 use crate::scratch::{SpaceError, check_space};
 use crate::spool::IncomingPages;
-use runtime::error::Error;
-use wal::{PageNumber, PageSize};
+use wallaby_runtime::error::Error;
+use wallaby_wal::{PageNumber, PageSize};
 
 /// Copies the pages of the database in `old_dir` into a new spool in `dir`. The rebuild must go on
 /// without them, so errors are logged and ignored. Blocks.
 pub fn seed_spool(dir: &Path, old_dir: &Path) {
-    match copy(dir, &old_dir.join(pages::StartLock::FILE_NAME)) {
+    match copy(dir, &old_dir.join(wallaby_pages::StartLock::FILE_NAME)) {
         Ok(Some(kept)) => {
             let pages = kept.len();
             tracing::info!(
@@ -89,7 +89,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use wal::PageHash;
+    use wallaby_wal::PageHash;
 
     #[test]
     fn copies_only_complete_pages() {

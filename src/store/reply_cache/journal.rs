@@ -17,8 +17,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use pages::{DiskTarget, disk_call};
-use runtime::error::Error;
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_runtime::error::Error;
 
 /// A journal that is open for appending.
 pub(super) struct Journal {

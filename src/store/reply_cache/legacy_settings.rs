@@ -4,7 +4,7 @@
 //! A member that skipped them would silently have other settings than its peers.
 
 use super::MetadataReader;
-use wal::{CommitTime, SessionSecret, Settings};
+use wallaby_wal::{CommitTime, SessionSecret, Settings};
 
 /// The settings after the entry at `index`, which has this timestamp and metadata.
 pub(crate) fn apply(

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use runtime::message;
-use sql::{ErrorCode, Outcome, Progress, Reply, Rows, StatementResult, StepError};
+use wallaby_runtime::message;
+use wallaby_sql::{ErrorCode, Outcome, Progress, Reply, Rows, StatementResult, StepError};
 
 /// The results, and an error that is never set. Each result is followed by zero and by SQLite's
 /// code for a failure, or else zero. Release 0.4 reads those as a duration.

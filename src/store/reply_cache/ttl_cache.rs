@@ -25,10 +25,10 @@ use super::generation::{Generation, frames};
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
 use crate::identity::write_durably;
-use pages::{DiskTarget, disk_call};
-use runtime::error::Error;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::pool::{Pool, Share};
+use wallaby_pages::{DiskTarget, disk_call};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::pool::{Pool, Share};
 
 pub(super) struct TtlCache {
     dir: PathBuf,
@@ -367,8 +367,8 @@ const ADVICE: &str = "rebuild the node from its peers, or remove this file if no
 mod tests {
     use super::super::{CacheLookup, DIRECTORY, ReplyCache};
     use super::*;
-    use runtime::requests::RequestError;
-    use sql::{Outcome, Reply, StatementResult};
+    use wallaby_runtime::requests::RequestError;
+    use wallaby_sql::{Outcome, Reply, StatementResult};
 
     fn reply(last_insert_id: i64) -> Reply {
         let result = StatementResult::Written {

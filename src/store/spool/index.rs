@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 /// Maps pages to the *ordinals* of their records, which count from zero.
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! Tests of resuming, verifying and finalizing a snapshot spool.
 
 use super::*;
-use raft_log::StoredMembership;
-use wal::{DatabaseHash, PageCount, Position};
+use wallaby_raft_log::StoredMembership;
+use wallaby_wal::{DatabaseHash, PageCount, Position};
 
 const SIZE: PageSize = PageSize::DEFAULT;
 
@@ -21,8 +21,8 @@ fn manifest() -> Manifest {
         index: 4,
     };
     Manifest {
-        settings: wal::Settings::default(),
-        version_vector: wal::VersionVector::default(),
+        settings: wallaby_wal::Settings::default(),
+        version_vector: wallaby_wal::VersionVector::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),
@@ -180,7 +180,7 @@ fn corrupt_spool_resumes_valid_prefix_but_is_not_installed() {
 }
 
 fn install(dir: &Path, spool: Spool) -> Result<(), Error> {
-    let lock = pages::StartLock::acquire(dir, std::time::Duration::ZERO)?;
+    let lock = wallaby_pages::StartLock::acquire(dir, std::time::Duration::ZERO)?;
     let hash = spool.manifest().hash;
     let mut installation = Installation::replace(lock, SIZE)?;
     spool.install(&mut installation, dir, 2 * u64::from(SIZE.bytes()))?;
@@ -207,7 +207,7 @@ fn complete(dir: &Path, version: ClusterVersion) -> Spool {
 
 fn assert_installed(dir: &Path) {
     let expected: Vec<u8> = (2..10).flat_map(image).collect();
-    assert!(fs::read(dir.join(pages::StartLock::FILE_NAME)).unwrap() == expected);
+    assert!(fs::read(dir.join(wallaby_pages::StartLock::FILE_NAME)).unwrap() == expected);
 }
 
 #[test]

@@ -10,13 +10,13 @@ use crate::promise::{Discard, Promise, ProposalOutcome};
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
 use crate::waiters::{Waiter, Waiters};
-use raft_log::LeaderId;
-use runtime::client::ClientKey;
-use runtime::pool::Permit;
-use runtime::requests::LeaderError;
-use runtime::session::TransactionId;
-use sql::{Program, Reply, Savepoints};
-use wal::Position;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::pool::Permit;
+use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::session::TransactionId;
+use wallaby_sql::{Program, Reply, Savepoints};
+use wallaby_wal::Position;
 
 /// The next use of the writer.
 pub(crate) enum Turn {

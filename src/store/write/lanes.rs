@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use super::batch::{LockRequest, Pending, waiters_of};
 use crate::fairness::{Usage, largest_holder};
-use runtime::client::ClientKey;
-use runtime::pool::Permit;
-use runtime::requests::LeaderError;
+use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::pool::Permit;
+use wallaby_runtime::requests::LeaderError;
 
 /// Requests that were submitted together, and that commit in order. Usually there is only one, and
 /// there is never none.

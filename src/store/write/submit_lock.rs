@@ -11,9 +11,9 @@ use tokio::sync::{Notify, oneshot};
 use super::WriteQueue;
 use super::batch::LockRequest;
 use crate::writer_thread::Job;
-use raft_log::LeaderId;
-use runtime::client::ClientKey;
-use runtime::requests::LeaderError;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::requests::LeaderError;
 
 /// Keeps all other writes out until it is dropped.
 pub struct SubmitLock {

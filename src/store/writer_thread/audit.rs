@@ -4,10 +4,10 @@
 use super::storage::Open;
 use crate::gate::{BatchOutcome, GateState};
 use crate::promise::Discard;
-use pages::Wait;
-use runtime::audit::{AuditEvent, AuditKind};
-use runtime::client::Client;
-use runtime::events::EventKind;
+use wallaby_pages::Wait;
+use wallaby_runtime::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::client::Client;
+use wallaby_runtime::events::EventKind;
 
 /// Closes the gate, and logs the schema changes of its batch, unless it is known that they did not
 /// commit. `client` returns the client of the request with a given number.

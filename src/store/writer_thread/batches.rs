@@ -19,12 +19,12 @@ use crate::waiters::Waiters;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
-use mutants::Bug;
-use pages::{CorruptPage, FullReason, SubmitError, Tenant, Wait};
-use runtime::audit::AuditKind;
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{LeaderError, RequestError};
-use sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
+use wallaby_mutants::Bug;
+use wallaby_pages::{CorruptPage, FullReason, SubmitError, Tenant, Wait};
+use wallaby_runtime::audit::AuditKind;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
 
 /// The error is a corrupt page that a transaction has read before it proposed anything.
 type Attempt = Result<Executed, CorruptPage>;
@@ -226,7 +226,7 @@ impl<'a> BatchRunner<'a> {
             {
                 Executed::rejected(
                     1,
-                    RequestError::InvalidInput(sql::WRITES_BLOCKED.to_owned()),
+                    RequestError::InvalidInput(wallaby_sql::WRITES_BLOCKED.to_owned()),
                 )
             }
             _ => self.with_repairs(storage, 1, |open, _| match &load.kind {
@@ -337,7 +337,7 @@ impl<'a> BatchRunner<'a> {
 /// it could change something when retried.
 fn has_lasting_key(request: &Pending) -> bool {
     let ends_transaction =
-        request.program.replay().is_some() && !mutants::is(Bug::ConflictNotStored);
+        request.program.replay().is_some() && !wallaby_mutants::is(Bug::ConflictNotStored);
     let key = request.waiter.key;
     key.is_some_and(|key| !key.is_generated() || ends_transaction)
 }
@@ -389,7 +389,7 @@ fn judge(
     }
     let base = proposals
         .base
-        .filter(|_| !mutants::is(Bug::UnwrittenBatchNotHeld));
+        .filter(|_| !wallaby_mutants::is(Bug::UnwrittenBatchNotHeld));
     let unknown = |reason: &str| Outcome::Unknown(reason.to_owned());
     let outcome = match (sql_commit, proposals.committed, proposals.discarded) {
         (SqlCommit::Done, Some(position), None) => Outcome::Committed(position.index),

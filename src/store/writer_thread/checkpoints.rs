@@ -30,16 +30,18 @@ use crate::settings::SettingsStore;
 use crate::snapshot::SnapshotRegistry;
 use crate::watches::{DurableCheckpoint, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
-use mutants::{self, Bug};
-use pages::{self, Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, Wait, disk_call};
-use raft_log::codec::encode_membership;
-use raft_log::log::Log;
-use runtime::config::DatabaseConfig;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::status::CheckpointResult;
-use wal::{PageSize, Position};
+use wallaby_mutants::Bug;
+use wallaby_pages::{
+    Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, Wait, disk_call,
+};
+use wallaby_raft_log::codec::encode_membership;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::status::CheckpointResult;
+use wallaby_wal::{PageSize, Position};
 
 /// Runs the checkpoints, and owns the progress and schedule of the current one.
 pub(super) struct Checkpointer<'a> {
@@ -359,7 +361,7 @@ impl<'a> Checkpointer<'a> {
         }
         self.watch_senders.blocked.send_replace(None);
         self.counters.count(NodeCounter::Checkpoints);
-        if !mutants::is(Bug::RestartBeforeRecord) {
+        if !wallaby_mutants::is(Bug::RestartBeforeRecord) {
             self.record_all(open, state, materialized, &encoded)?;
         }
         self.restart_wal(open, wait, pause)
@@ -367,7 +369,11 @@ impl<'a> Checkpointer<'a> {
 
     /// After a drain, waits long enough for the remaining queries. That takes several attempts,
     /// because SQLite keeps waiting for a lock that a newer, harmless reader has taken over.
-    fn run_checkpoint(&self, open: &mut Open, kind: Checkpoint) -> Result<Backfill, pages::Error> {
+    fn run_checkpoint(
+        &self,
+        open: &mut Open,
+        kind: Checkpoint,
+    ) -> Result<Backfill, wallaby_pages::Error> {
         let mut backfill = open.database.checkpoint(kind)?;
         for _ in 1..DRAINED_ATTEMPTS {
             if backfill.is_held_back && self.drain.is_drained() {
@@ -437,7 +443,11 @@ impl<'a> Checkpointer<'a> {
 
     /// Postpones the checkpoint if `error` was caused by a corrupt WAL frame. The frame has not
     /// reached the main file.
-    fn handle_corruption(&mut self, open: &Open, error: pages::Error) -> Result<Next, Error> {
+    fn handle_corruption(
+        &mut self,
+        open: &Open,
+        error: wallaby_pages::Error,
+    ) -> Result<Next, Error> {
         let corruption = open.database.take_corruption().ok_or(error)?;
         let reason = self.repairs.explain(corruption);
         Ok(self.retry_later(&CheckpointError::CorruptFrame(reason), RETRY))

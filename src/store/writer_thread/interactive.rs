@@ -39,11 +39,11 @@ use crate::watches::WatchSenders;
 use crate::write::WriteQueue;
 use crate::write::batch::Begin;
 use crate::writer_thread::setup::WriterSetup;
-use mutants::{self, Bug};
-use pages::Wait;
-use raft_log::LeaderId;
-use runtime::counters::{Counters, NodeCounter};
-use sql::{
+use wallaby_mutants::Bug;
+use wallaby_pages::Wait;
+use wallaby_raft_log::LeaderId;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_sql::{
     ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };
 
@@ -185,7 +185,7 @@ impl<'a> WriteLock<'a> {
         }
         let latest = self.applied_state.positions().data;
         let is_outdated = matches!(&begin.resumed, Some((_, base)) if Some(*base) != latest);
-        if is_outdated && !mutants::is(Bug::StaleTransactionResumed) {
+        if is_outdated && !wallaby_mutants::is(Bug::StaleTransactionResumed) {
             return job.finish(Ok(outdated(state)));
         }
         if let Err(error) = self.reply_cache.check_open(&job.segment) {

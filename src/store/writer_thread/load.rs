@@ -7,9 +7,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use crate::scratch::Scratch;
 use crate::upload::Upload;
 use crate::write::submit_lock::SubmitLock;
-use pages::SubmittedPages;
-use sql::{CancelToken, Import};
-use wal::{DatabaseHash, PageCount, Settings};
+use wallaby_pages::SubmittedPages;
+use wallaby_sql::{CancelToken, Import};
+use wallaby_wal::{DatabaseHash, PageCount, Settings};
 
 /// A transaction that is ready to run.
 pub struct Load {
@@ -35,7 +35,7 @@ pub struct LoadSource {
 
 /// How a transaction of a load changes the database.
 pub enum LoadKind {
-    /// Pages of a SQLite file are committed; see [`pages::LoadFile`].
+    /// Pages of a SQLite file are committed; see [`wallaby_pages::LoadFile`].
     Step(Box<LoadStep>),
     /// SQL or tables are added.
     Import(Import),

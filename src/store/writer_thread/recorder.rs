@@ -16,11 +16,11 @@ use super::super::settings::SettingsStore;
 use super::CheckpointError;
 use crate::watches::DurableCheckpoint;
 use crate::writer_thread::setup::WriterSetup;
-use pages::{DiskTarget, Flusher, RecordDraft, disk_call};
-use runtime::counters::{Counters, NodeCounter};
-use runtime::error::Error;
-use runtime::health::Health;
-use runtime::status::CheckpointResult;
+use wallaby_pages::{DiskTarget, Flusher, RecordDraft, disk_call};
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::status::CheckpointResult;
 
 /// A checkpoint record to save, and the actions to take once it is durable.
 pub(super) struct Save {

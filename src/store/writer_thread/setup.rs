@@ -13,12 +13,12 @@ use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use crate::snapshot::SnapshotRegistry;
 use crate::watches::WatchSenders;
-use pages::DatabaseOptions;
-use raft_log::log::Log;
-use runtime::config::DatabaseConfig;
-use runtime::counters::{Counters, NodeCounter};
-use runtime::health::Health;
-use sql::{ReadersOptions, WriterOptions};
+use wallaby_pages::DatabaseOptions;
+use wallaby_raft_log::log::Log;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::health::Health;
+use wallaby_sql::{ReadersOptions, WriterOptions};
 
 /// Lives on the writer thread's stack. Only constructors take it, to borrow what their type uses.
 pub(crate) struct WriterSetup {

@@ -16,13 +16,13 @@ use crate::repair::Repairs;
 use crate::settings::SettingsStore;
 use crate::watches::{DatabaseStats, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
-use pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock, Wait};
-use runtime::config::{CloseMode, DatabaseConfig};
-use runtime::counters::{Counters, NodeCounter};
-use runtime::error::Error;
-use runtime::health::Health;
-use sql::{Readers, ReadersOptions, Writer, WriterOptions};
-use wal::PageNumber;
+use wallaby_pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock, Wait};
+use wallaby_runtime::config::{CloseMode, DatabaseConfig};
+use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::error::Error;
+use wallaby_runtime::health::Health;
+use wallaby_sql::{Readers, ReadersOptions, Writer, WriterOptions};
+use wallaby_wal::PageNumber;
 
 /// The writer thread's database, which may not exist yet.
 pub(super) struct Storage<'a> {
@@ -171,7 +171,7 @@ impl<'a> Storage<'a> {
                 writer, database, ..
             } = *open;
             drop(writer);
-            if std::panic::catch_unwind(pages::resume_callback_panic).is_err() {
+            if std::panic::catch_unwind(wallaby_pages::resume_callback_panic).is_err() {
                 let cause = "a callback has panicked while a connection was closed";
                 self.health.fail(cause.to_owned());
             }

@@ -14,12 +14,12 @@ use crate::settings::SettingsStore;
 use crate::waiters::Waiters;
 use crate::write::submit_lock::SubmitLock;
 use crate::writer_thread::setup::WriterSetup;
-use mount_protocol::{MountId, Submission};
-use mutants::Bug;
-use pages::{SubmitError, SubmittedPages, Tenant};
-use runtime::idempotency_key::IdempotencyKey;
-use sql::Reply;
-use wal::{DatabaseHash, MountLease, PageCount};
+use wallaby_mount_protocol::{MountId, Submission};
+use wallaby_mutants::Bug;
+use wallaby_pages::{SubmitError, SubmittedPages, Tenant};
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_sql::Reply;
+use wallaby_wal::{DatabaseHash, MountLease, PageCount};
 
 /// A transaction of a mount.
 pub struct Submit {
@@ -46,7 +46,7 @@ pub enum Rejection {
     )]
     NotPermitted,
     /// An operator has blocked the writes.
-    #[error("{}", sql::WRITES_BLOCKED)]
+    #[error("{}", wallaby_sql::WRITES_BLOCKED)]
     Blocked,
     /// The commit would be missing from the change feed.
     #[error(
@@ -97,7 +97,7 @@ impl<'a> SubmitRunner<'a> {
         // Read first: a commit is in the reply cache before it counts as applied.
         let latest = self.applied_state.positions().data;
         if let CacheLookup::Hit(_, index) = self.reply_cache.lookup(key)
-            && !mutants::is(Bug::MountRetryNotResolved)
+            && !wallaby_mutants::is(Bug::MountRetryNotResolved)
         {
             return Ok(Some(index));
         }
@@ -118,7 +118,7 @@ impl<'a> SubmitRunner<'a> {
         if Tenant::current().blocks_writes() {
             return Err(Rejection::Blocked);
         }
-        let checks_base = !mutants::is(Bug::MountBaseIgnored);
+        let checks_base = !wallaby_mutants::is(Bug::MountBaseIgnored);
         if checks_base && latest.map(|commit| commit.index) != Some(submission.base_index) {
             return Err(Rejection::Conflict);
         }

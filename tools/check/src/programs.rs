@@ -108,7 +108,7 @@ pub fn build_server() -> Result<PathBuf, BoxError> {
         Some(name) => name,
     };
     let mut command = cargo(&["build", "--quiet", "--bin=wallaby", "--profile", profile]);
-    command.args(mutants::IS_ENABLED.then_some(WITH_MUTANTS));
+    command.args(wallaby_mutants::IS_ENABLED.then_some(WITH_MUTANTS));
     Ok(server_and_programs(&messages(&mut command)?)?.0)
 }
 

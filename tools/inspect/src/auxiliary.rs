@@ -5,12 +5,12 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use bytes::Bytes;
-use pages::{CheckpointRecord, PageHashes};
-use raft_log::StoredMembership;
-use raft_log::codec::decode_membership;
-use replica::files::{Identity, IncomingPages, Manifest};
-use wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
 use wallaby_http::encoding::date;
+use wallaby_pages::{CheckpointRecord, PageHashes};
+use wallaby_raft_log::StoredMembership;
+use wallaby_raft_log::codec::decode_membership;
+use wallaby_replica::files::{Identity, IncomingPages, Manifest};
+use wallaby_wal::{CommitTime, Delta, PageHash, PageNumber, Position, Stored};
 
 use super::directory::read_hashes;
 use super::error::{CommandResult, InspectError};

@@ -1,6 +1,6 @@
 //! Output for a SQLite database: the header, the b-trees and the use of each page.
 
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 use super::error::{CommandResult, InspectError};
 use super::image::Image;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use wal::{DatabaseHash, PageHash, PageNumber, PageSize};
+use wallaby_wal::{DatabaseHash, PageHash, PageNumber, PageSize};
 
 use super::directory::Directory;
 use super::entries::writer_of;

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use pages::{CheckpointRecord, PageHashes, StartLock};
-use raft_log::log::LogIdentity;
-use replica::files::{
+use wallaby_pages::{CheckpointRecord, PageHashes, StartLock};
+use wallaby_raft_log::log::LogIdentity;
+use wallaby_replica::files::{
     IDENTITY, INCOMING, INSTALLING, Identity, IncomingPages, Manifest, TrailerError,
 };
-use wal::{DatabaseHash, PageCount, PageNumber, PageSize, Position};
+use wallaby_wal::{DatabaseHash, PageCount, PageNumber, PageSize, Position};
 
 use super::error::InspectError;
 use super::image::{Image, with_suffix};
@@ -19,9 +19,9 @@ use super::source::Source;
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// The process that has locked the log.
-    pub(super) lock_holder: Option<platform::LockHolder>,
-    pub(super) identity: Option<Result<Identity, runtime::error::Error>>,
-    pub(super) record: Option<Result<CheckpointRecord, pages::Error>>,
+    pub(super) lock_holder: Option<wallaby_platform::LockHolder>,
+    pub(super) identity: Option<Result<Identity, wallaby_runtime::error::Error>>,
+    pub(super) record: Option<Result<CheckpointRecord, wallaby_pages::Error>>,
     /// A snapshot that the node would install first at startup.
     pub(super) installing: Option<Result<Installing, SpoolError>>,
     pub(super) log: Option<Log>,
@@ -31,7 +31,7 @@ pub(super) struct Directory {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpoolError {
     #[error(transparent)]
-    Open(#[from] runtime::error::Error),
+    Open(#[from] wallaby_runtime::error::Error),
     #[error(transparent)]
     Trailer(#[from] TrailerError),
 }
@@ -57,7 +57,7 @@ impl Directory {
     /// on a running node the log continues from the record.
     pub(super) fn open(path: &Path) -> Result<Self, InspectError> {
         let identity = read(&path.join(IDENTITY), Identity::decode)?;
-        if let Some(Err(error @ runtime::error::Error::Obsolete(_))) = identity {
+        if let Some(Err(error @ wallaby_runtime::error::Error::Obsolete(_))) = identity {
             return Err(InspectError::Obsolete(error));
         }
         let record_path = path.join(CheckpointRecord::FILE_NAME);
@@ -76,7 +76,7 @@ impl Directory {
             .transpose()?;
         let mut directory = Self {
             path: path.to_owned(),
-            lock_holder: platform::lock_holder(&log_dir.join(LOCK_FILE)),
+            lock_holder: wallaby_platform::lock_holder(&log_dir.join(LOCK_FILE)),
             identity,
             record,
             installing,
@@ -161,7 +161,7 @@ impl Directory {
     }
 
     /// Reads the page hash table. Returns `None` if the file is absent.
-    pub(super) fn hashes(&self) -> Option<Result<PageHashes, pages::Error>> {
+    pub(super) fn hashes(&self) -> Option<Result<PageHashes, wallaby_pages::Error>> {
         read_hashes(&self.path.join(PageHashes::FILE_NAME), self.record())
     }
 
@@ -201,7 +201,7 @@ impl Installing {
 pub(super) fn read_hashes(
     path: &Path,
     record: Option<&CheckpointRecord>,
-) -> Option<Result<PageHashes, pages::Error>> {
+) -> Option<Result<PageHashes, wallaby_pages::Error>> {
     let bytes = std::fs::metadata(path).ok()?.len();
     let entries = u32::try_from(bytes / 16)
         .unwrap_or(u32::MAX)

@@ -1,9 +1,9 @@
 //! Output for the Raft log: segments, records and entries.
 
 use bytes::Bytes;
-use raft_log::Vote;
-use raft_log::log::{ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentItem};
-use wal::{Delta, FenceDecision as Effect, PageHash, PageNumber};
+use wallaby_raft_log::Vote;
+use wallaby_raft_log::log::{ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentItem};
+use wallaby_wal::{Delta, FenceDecision as Effect, PageHash, PageNumber};
 
 use super::auxiliary::{delta_pages, delta_row, members, position, time_text};
 use super::directory::Directory;

@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use wal::{DeltaError, PageNumber, Position};
+use wallaby_wal::{DeltaError, PageNumber, Position};
 
 use crate::pages::ReadError;
 
@@ -57,7 +57,7 @@ pub(crate) enum InspectError {
     #[error("cannot create or write a temporary file: {0}")]
     TempFile(#[source] io::Error),
     #[error(transparent)]
-    Obsolete(runtime::error::Error),
+    Obsolete(wallaby_runtime::error::Error),
     #[error("{} is not a regular file", .0.display())]
     NotAFile(PathBuf),
     #[error("{} no longer exists", .0.display())]

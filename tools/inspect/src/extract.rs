@@ -9,7 +9,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use super::directory::Directory;
 use super::error::{CommandResult, InspectError, UnreachableReason, abbreviated_list};

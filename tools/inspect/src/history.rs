@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use pages::PageHashes;
-use wal::{Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_pages::PageHashes;
+use wallaby_wal::{Delta, DeltaError, PageCount, PageHash, PageNumber, PageSize};
 
 use super::directory::{Base, Directory, Installing};
 use super::error::InspectError;

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use wal::format::FRAME_HEADER_BYTES;
-use wal::{DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader};
+use wallaby_wal::format::FRAME_HEADER_BYTES;
+use wallaby_wal::{
+    DatabaseHash, End, PageCount, PageHash, PageNumber, PageSize, Transaction, WalHeader,
+};
 
 use super::error::InspectError;
 use super::source::Source;
@@ -93,9 +95,9 @@ impl Image {
     }
 
     /// A process that holds SQLite's locks on the database.
-    pub(super) fn lock_holder(&self) -> Option<platform::LockHolder> {
-        platform::lock_holder(self.path())
-            .or_else(|| platform::lock_holder(&with_suffix(self.path(), "-shm")))
+    pub(super) fn lock_holder(&self) -> Option<wallaby_platform::LockHolder> {
+        wallaby_platform::lock_holder(self.path())
+            .or_else(|| wallaby_platform::lock_holder(&with_suffix(self.path(), "-shm")))
     }
 
     /// Reads a page from the main file, ignoring the WAL.
@@ -109,7 +111,7 @@ impl Image {
     pub(super) fn frame_of(&self, page: PageNumber) -> Option<u32> {
         let overlay = self.overlay.as_ref()?;
         let offset = overlay.frames.get(&page)?;
-        let frame = wal::format::frame_bytes(overlay.page_size);
+        let frame = wallaby_wal::format::frame_bytes(overlay.page_size);
         u32::try_from((offset - 32) / frame + 1).ok()
     }
 

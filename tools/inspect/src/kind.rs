@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use raft_log::log::{LogIdentity, SegmentName};
-use wal::{WalError, WalHeader};
+use wallaby_raft_log::log::{LogIdentity, SegmentName};
+use wallaby_wal::{WalError, WalHeader};
 
 use super::directory::{Directory, LOG_DIR};
 use super::error::InspectError;
@@ -141,7 +141,7 @@ fn recognise(source: &Source) -> Result<Kind, InspectError> {
 }
 
 const MAGICS: [(&[u8], Kind); 8] = [
-    (sql::MAGIC, Kind::Database),
+    (wallaby_sql::MAGIC, Kind::Database),
     (b"\x89WALLOG\n", Kind::Segment),
     (b"\x89WALLD\n\x1a", Kind::Delta),
     (b"WBCK", Kind::Checkpoint),

@@ -43,7 +43,7 @@ use clap::Parser as _;
 use error::{CommandError, CommandResult, InspectError, UsageError};
 use kind::Input;
 use output::{Format, Printer};
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 use crate::pages::Pages as _;
 

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use pages::CheckpointRecord;
-use raft_log::Vote;
-use raft_log::log::{
+use wallaby_pages::CheckpointRecord;
+use wallaby_raft_log::Vote;
+use wallaby_raft_log::log::{
     ChecksumStatus, LogIdentity, LogRecord, RecoveryAction, SegmentHeaderError, SegmentInfo,
     SegmentItem, SegmentName, SegmentScanner,
 };
-use wal::{DatabaseHash, Delta, DeltaError, DeltaHeader, PageCount, PageNumber, Position};
-use wal::{Fence, FenceDecision as Effect};
+use wallaby_wal::{DatabaseHash, Delta, DeltaError, DeltaHeader, PageCount, PageNumber, Position};
+use wallaby_wal::{Fence, FenceDecision as Effect};
 
 use super::error::InspectError;
 use super::source::Source;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
-use wal::{PageHash, PageNumber};
+use wallaby_wal::{PageHash, PageNumber};
 
 use super::error::CommandResult;
 use super::output::{Printer, Row, Style, Value, hex, hex128};

@@ -10,7 +10,7 @@ mod header;
 mod map;
 mod payload;
 
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 pub use btree::{BtreeKind, BtreePage, Cell};
 pub use error::{

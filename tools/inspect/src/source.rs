@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use wal::PageSize;
+use wallaby_wal::PageSize;
 
 use crate::error::InspectError;
 use crate::pages::ReadError;

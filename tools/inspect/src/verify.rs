@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pages::PageHashes;
-use raft_log::codec::decode_membership;
-use wal::{PageHash, PageNumber};
+use wallaby_pages::PageHashes;
+use wallaby_raft_log::codec::decode_membership;
+use wallaby_wal::{PageHash, PageNumber};
 
 use super::diff::entry_of;
 use super::directory::Directory;

@@ -1,7 +1,7 @@
 //! Output for a SQLite WAL file: header, frames, transactions, and where and why the WAL ends.
 
-use wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
-use wal::{
+use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
+use wallaby_wal::{
     ByteOrder, Checksum, End, FrameHeader, PageHash, Salts, Stop, Transaction, WalError, WalHeader,
     Walker,
 };

@@ -1,11 +1,11 @@
 //! Output for a SQLite WAL-index: header, read marks, checkpoint progress and the mapping from
 //! frames to pages.
 
-use wal::index::{
+use wallaby_wal::index::{
     BACKFILL_ATTEMPTED_OFFSET, BACKFILL_OFFSET, INDEX_HEADER_BYTES, READ_MARK_UNUSED, READ_MARKS,
     READ_MARKS_OFFSET, REGION_BYTES, Region, lookup, region_of_frame,
 };
-use wal::{IndexHeader, PageNumber, PageSize, WalHeader};
+use wallaby_wal::{IndexHeader, PageNumber, PageSize, WalHeader};
 
 use super::error::{CommandResult, InspectError};
 use super::output::{Printer, Row, Style, Value};
@@ -199,6 +199,6 @@ impl WalIndex {
     }
 }
 
-fn header_status(error: Option<wal::WalError>) -> String {
+fn header_status(error: Option<wallaby_wal::WalError>) -> String {
     error.map_or_else(|| "valid".to_owned(), |error| error.to_string())
 }

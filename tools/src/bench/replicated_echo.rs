@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use transport::{
+use wallaby_transport::{
     BoxFuture, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer, PeerReplica,
     Priority, Security,
 };
@@ -106,7 +106,7 @@ fn endpoint(node: u64) -> io::Result<Endpoint> {
         security: Security::Loopback,
         node,
         cluster: None,
-        versions: transport::VersionRange::SUPPORTED,
+        versions: wallaby_transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(100),
         idle_timeout: TIMEOUT,
         connect_timeout: TIMEOUT,

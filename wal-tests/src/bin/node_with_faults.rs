@@ -27,16 +27,16 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use archive::{Retention, Store};
-use host::HostConfig;
-use ops::ArchiveOptions;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use wal_tests::{faulty_vfs, halt};
+use wallaby_archive::{Retention, Store};
+use wallaby_host::HostConfig;
 use wallaby_http::HttpOptions;
+use wallaby_ops::ArchiveOptions;
 
 fn main() -> std::process::ExitCode {
     faulty_vfs::register();
@@ -68,7 +68,7 @@ fn main() -> std::process::ExitCode {
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let (mut options, http_addr) = options(std::env::args().skip(1))?;
     if let Ok(bytes) = std::env::var("WAL_PAGE_BYTES") {
-        let page_size = wal::PageSize::new(bytes.parse()?);
+        let page_size = wallaby_wal::PageSize::new(bytes.parse()?);
         options.database.page_size = page_size.ok_or("invalid page size")?;
     }
     #[cfg(target_os = "linux")]
@@ -84,11 +84,11 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
     let listener = TcpListener::bind(&http_addr).await?;
-    let node = host::Host::open(options).await?;
+    let node = wallaby_host::Host::open(options).await?;
     node.watch_panics();
     let archive = std::env::var("WAL_ARCHIVE").ok();
     let store = archive.map(|url| Store::create(&url)).transpose()?;
-    let archiver = store.map(|store| ops::archive(node.database(), store, ARCHIVE_OPTIONS));
+    let archiver = store.map(|store| wallaby_ops::archive(node.database(), store, ARCHIVE_OPTIONS));
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async move {
         terminate.recv().await;
@@ -189,7 +189,7 @@ fn options(
             "-spool-bytes" => options.database.spool_bytes_max = value.parse()?,
             "-reopen-backoff-max" => options.database.reopen_backoff_max = parse_duration(&value)?,
             "-database-sleep-after" => options.databases.sleep_after = parse_duration(&value)?,
-            "-die-with-parent" => platform::die_with_parent()?,
+            "-die-with-parent" => wallaby_platform::die_with_parent()?,
             _ => return Err(format!("unsupported flag {flag}").into()),
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
-use sql::{Change, ObjectKind, RowImage, TableLayout, Value};
+use wallaby_sql::{Change, ObjectKind, RowImage, TableLayout, Value};
 
 use super::{Checked, Restores, Subscriber};
 use crate::client::Client;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rusqlite::config::DbConfig;
 use rusqlite::types::Value as Sqlite;
 use rusqlite::{Connection, MAIN_DB, params_from_iter};
-use sql::{Change, RowImage, TableLayout, Value};
+use wallaby_sql::{Change, RowImage, TableLayout, Value};
 
 /// A copy of a database.
 pub struct Mirror {

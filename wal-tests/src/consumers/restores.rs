@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use archive::{Catalog, Error, Restored, Store, Target};
+use wallaby_archive::{Catalog, Error, Restored, Store, Target};
 
 /// An archive in a directory, and recent states that it must reproduce.
 pub struct Restores {
@@ -84,7 +84,7 @@ impl Restores {
 
     fn restore(&self, catalog: &Catalog, target: Target) -> Result<(Restored, Vec<u8>), Error> {
         let file = self.dir.join("restored.db");
-        let restored = archive::restore(catalog, None, target, &file, &mut |_| {})?;
+        let restored = wallaby_archive::restore(catalog, None, target, &file, &mut |_| {})?;
         let bytes = fs::read(&file).expect("failed to read the restored file");
         fs::remove_file(&file).expect("failed to remove the restored file");
         Ok((restored, bytes))

@@ -1,7 +1,7 @@
 //! The logic of a consumer that mirrors the database from the change feed, without its transport.
 
-use runtime::changes::FeedPosition;
-use sql::Change;
+use wallaby_runtime::changes::FeedPosition;
+use wallaby_sql::Change;
 
 use super::{Checked, Mirror};
 
@@ -117,7 +117,7 @@ mod tests {
     use std::sync::Arc;
 
     use rusqlite::{Connection, MAIN_DB};
-    use sql::{RowImage, TableLayout, Value};
+    use wallaby_sql::{RowImage, TableLayout, Value};
 
     use super::*;
 

@@ -3,20 +3,20 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use replica::Database;
-use runtime::active_requests::RequestInfo;
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use runtime::session::{Session, SessionRequest};
-use sql::{Program, RequestKind, Statement, Step};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use wallaby_replica::Database;
+use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_runtime::session::{Session, SessionRequest};
+use wallaby_sql::{Program, RequestKind, Statement, Step};
 
 use super::{InProcessCluster, SharedNode, WAIT_TIMEOUT};
 
 /// One run of a node, from start to stop.
 #[derive(Clone)]
 pub struct Incarnation {
-    pub(super) host: host::Host,
+    pub(super) host: wallaby_host::Host,
     pub(super) runtime: Handle,
 }
 
@@ -67,7 +67,7 @@ impl InProcessCluster {
             response.unwrap_or_else(|rejection| panic!("{sql:?} was rejected: {rejection}"));
         assert_eq!(response.reply.error, None);
         for outcome in &response.reply.outcomes {
-            if let sql::StatementResult::Failed(why) = &outcome.result {
+            if let wallaby_sql::StatementResult::Failed(why) = &outcome.result {
                 panic!("{sql:?} failed: {why}");
             }
         }

@@ -23,9 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
-use sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::{
+    Parameter, Program, RequestKind, RqliteProgram, Statement, StatementResult, Value,
+};
 
 use super::cluster::Cluster;
 use crate::seed::Random;
@@ -120,7 +122,7 @@ pub struct Client {
     /// The cluster under test.
     pub cluster: Arc<Cluster>,
     /// The named database that the client uses instead of the default one.
-    pub database: Option<host::DatabaseId>,
+    pub database: Option<wallaby_host::DatabaseId>,
     /// The ledger shared by all clients of the database.
     pub ledger: Arc<Mutex<Ledger>>,
     /// The source of the client's random choices.

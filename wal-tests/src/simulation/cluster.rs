@@ -4,17 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use archive::{Retention, Store};
-use host::{DatabaseId, DatabaseRecord, Host, HostConfig, Location};
-use ops::ArchiveOptions;
-use replica::{Database, SessionResponse};
-use runtime::changes::{ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart};
-use runtime::counters::NodeCounter;
-use runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use runtime::session::{SessionRequest, StaleSession};
-use runtime::status::NodeStatus;
 use tokio::sync::{mpsc, oneshot};
-use transport::ClusterKey;
+use wallaby_archive::{Retention, Store};
+use wallaby_host::{DatabaseId, DatabaseRecord, Host, HostConfig, Location};
+use wallaby_ops::ArchiveOptions;
+use wallaby_replica::{Database, SessionResponse};
+use wallaby_runtime::changes::{
+    ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
+};
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use wallaby_runtime::session::{SessionRequest, StaleSession};
+use wallaby_runtime::status::NodeStatus;
+use wallaby_transport::ClusterKey;
 
 use super::disk::Disk;
 use super::events::Events;
@@ -95,7 +97,7 @@ impl Counts {
     fn add(&mut self, status: &NodeStatus, node: &Database) {
         let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
-        let value = |counter| counters[runtime::counters::Counted::index(counter)].value;
+        let value = |counter| counters[wallaby_runtime::counters::Counted::index(counter)].value;
         self.installs += value(NodeCounter::SnapshotsInstalled);
         self.queues.add(value);
         self.cut_off += status.log_cut_off;
@@ -203,7 +205,7 @@ impl Cluster {
         options.database.log_tail_bytes = 64 << 10;
         // The log must hold what the operator writes between two uploads, or the archive has a gap.
         options.database.log_catch_up_bytes = if self.is_archived { 1 << 20 } else { 256 << 10 };
-        options.database.changes.retention = runtime::changes::Retention::Bytes(256 << 10);
+        options.database.changes.retention = wallaby_runtime::changes::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
         options.database.checkpoint_wal_bytes = self.variation.checkpoint_bytes;
         options.database.scrub_interval = Duration::from_secs(3);
@@ -619,13 +621,18 @@ impl Cluster {
 }
 
 /// Opens a node. `flipped` is its disk if it may have corrupt files.
-async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, runtime::error::Error> {
-    use runtime::error::Error::{Corrupt, Log};
+async fn open(
+    options: HostConfig,
+    flipped: Option<Disk>,
+) -> Result<Host, wallaby_runtime::error::Error> {
+    use wallaby_runtime::error::Error::{Corrupt, Log};
     match (Host::open(options.clone()).await, flipped) {
         // A rebuild moves the log's directory aside, but the simulated disk is not in it.
-        (Err(Log(raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => disk.clear(),
+        (Err(Log(wallaby_raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => {
+            disk.clear()
+        }
         // The same, if the flip has hit the header that holds the identity.
-        (Err(Log(raft_log::log::LogError::Corrupt { .. })), Some(disk))
+        (Err(Log(wallaby_raft_log::log::LogError::Corrupt { .. })), Some(disk))
             if options.database.data_dir.join("rebuild").exists() =>
         {
             disk.clear();
@@ -643,7 +650,7 @@ async fn open(options: HostConfig, flipped: Option<Disk>) -> Result<Host, runtim
 /// The main thread of one incarnation.
 fn run_node(
     number: usize,
-    opening: impl Future<Output = Result<Host, runtime::error::Error>>,
+    opening: impl Future<Output = Result<Host, wallaby_runtime::error::Error>>,
     archive_url: Option<String>,
     mut asked: mpsc::UnboundedReceiver<Command>,
     shared: &OnceLock<Host>,
@@ -666,7 +673,7 @@ fn run_node(
         drop(shared.set(host.clone()));
         let archiver = archive_url.map(|url| {
             let store = Store::create(&url).expect("failed to create the archive");
-            ops::archive(&node, store, ARCHIVE_OPTIONS)
+            wallaby_ops::archive(&node, store, ARCHIVE_OPTIONS)
         });
         let mut failure = node.failure();
         let watched = Arc::clone(events);

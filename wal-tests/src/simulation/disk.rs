@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raft_log::log::{File, Files};
+use wallaby_raft_log::log::{File, Files};
 
 use super::threads;
 use crate::files::{FaultyFiles, Keep};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use host::{DatabaseId, Host};
-use runtime::requests::SqlRequest;
-use sql::RequestKind;
 use tokio::time::{sleep, timeout};
+use wallaby_host::{DatabaseId, Host};
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_sql::RequestKind;
 
 use super::cluster::{Cluster, IGNORED_CHECKS};
 use super::threads;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use runtime::requests::SqlRequest;
-use sql::RequestKind;
 use tokio::task::JoinHandle;
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_sql::RequestKind;
 
 use super::cluster::Cluster;
 use super::network::Link;
@@ -404,7 +404,7 @@ impl Nemesis {
     /// Starts to move the replicas away from a node, which continues during the next faults.
     async fn drain(&self, node: usize, through: usize) {
         let (name, timeout) = (format!("node{}", node + 1), Duration::from_millis(200));
-        let drain = move |host: host::Host| async move {
+        let drain = move |host: wallaby_host::Host| async move {
             host.databases().admin().drain(&name, timeout).await
         };
         drop(tokio::time::timeout(timeout, self.cluster.on_host(through, drain)).await);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
-use transport::Sockets;
+use wallaby_transport::Sockets;
 
 use super::threads;
 use crate::seed::Random;

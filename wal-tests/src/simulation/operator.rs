@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use replica::Database;
-use runtime::requests::{LoadOptions, SqlRequest};
-use sql::{Program, RequestKind};
+use wallaby_replica::Database;
+use wallaby_runtime::requests::{LoadOptions, SqlRequest};
+use wallaby_sql::{Program, RequestKind};
 
 use super::cluster::Cluster;
 use super::threads;

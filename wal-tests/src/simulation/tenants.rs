@@ -7,10 +7,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use host::{DatabaseError, DatabaseId, DatabaseRecord, DatabaseState, Host, Seed};
-use replica::Database;
-use runtime::requests::{RequestError, SqlRequest};
-use sql::RequestKind;
+use wallaby_host::{DatabaseError, DatabaseId, DatabaseRecord, DatabaseState, Host, Seed};
+use wallaby_replica::Database;
+use wallaby_runtime::requests::{RequestError, SqlRequest};
+use wallaby_sql::RequestKind;
 
 use super::clients::{Client, Ledger, MARKS};
 use super::cluster::Cluster;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::DatabaseId;
-use runtime::session::Session;
-use sql::{ErrorCode, Step, StepOutcome, StepResult, Value};
 use tokio::task::JoinHandle;
+use wallaby_host::DatabaseId;
+use wallaby_runtime::session::Session;
+use wallaby_sql::{ErrorCode, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;
 use super::threads;

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use sql::RequestKind;
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::RequestKind;
 
 use super::clients::{Client, Counters, Ledger, MARKS};
 use super::cluster::{Cluster, Counts};

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use runtime::counters::{Counted as _, NodeCounter};
 use serde_json::Value;
+use wallaby_runtime::counters::{Counted as _, NodeCounter};
 
 use crate::client::Client;
 use crate::queue_counts::QueueCounts;

@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use sql::{Step, Term};
+use wallaby_sql::{Step, Term};
 
 use crate::checker::transactions::Anomaly;
 use crate::hrana::{self, Error, Rows, Stream};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use sql::{Condition, Step, Term};
+use wallaby_sql::{Condition, Step, Term};
 
 use super::script::{Command, Generator, Move, Script};
 use super::{BURST_INTERVAL, Reply, SendError, TABLES, Transport, Workload, step};

@@ -4,13 +4,13 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
-use archive::{Retention, Store};
-use host::HostConfig;
-use ops::ArchiveOptions;
-use runtime::checks::Check;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::scratch;
 use wal_tests::subprocess::simulated;
+use wallaby_archive::{Retention, Store};
+use wallaby_host::HostConfig;
+use wallaby_ops::ArchiveOptions;
+use wallaby_runtime::checks::Check;
 
 /// The prices of S3 Standard in us-east-1, in dollars per request.
 const LIST_PRICE: f64 = 0.005 / 1000.0;
@@ -36,7 +36,7 @@ fn start_archiver(cluster: &InProcessCluster, node: usize, store: Store) {
         verify_interval: None,
     };
     drop(cluster.at(node, |node| async move {
-        let _archiver = ops::archive(&node, store, options);
+        let _archiver = wallaby_ops::archive(&node, store, options);
         std::future::pending::<()>().await;
     }));
 }

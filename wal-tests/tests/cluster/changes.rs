@@ -8,12 +8,12 @@ mod workload;
 
 use std::time::Duration;
 
-use runtime::bootstrap::{Recovery, RecoveryMember};
-use runtime::changes::{FeedError, FeedPosition, FeedStart, Gone};
-use runtime::requests::SqlRequest;
-use sql::{RequestKind, RqliteProgram};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::bootstrap::{Recovery, RecoveryMember};
+use wallaby_runtime::changes::{FeedError, FeedPosition, FeedStart, Gone};
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_sql::{RequestKind, RqliteProgram};
 
 use crate::fence::append_copies;
 use crate::in_flight::catch_up::wait_for_snapshot;

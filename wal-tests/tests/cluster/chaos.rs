@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use host::HostConfig;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
 
 use crate::writers::Writers;
 

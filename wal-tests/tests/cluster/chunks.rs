@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::requests::{RequestError, SqlResponse};
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_runtime::requests::{RequestError, SqlResponse};
 
 /// Rows per transaction, of 10 KiB each.
 const ROWS: i64 = 600;

@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use raft_log::log::{File, Files, RealFiles};
-use replica::Database;
-use runtime::config::{CloseMode, DatabaseConfig};
-use runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use sql::RequestKind;
-use sql::{StatementResult, Value};
 use tokio::runtime::Handle;
-use transport::GroupId;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::{scratch, subprocess};
+use wallaby_raft_log::log::{File, Files, RealFiles};
+use wallaby_replica::Database;
+use wallaby_runtime::config::{CloseMode, DatabaseConfig};
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::RequestKind;
+use wallaby_sql::{StatementResult, Value};
+use wallaby_transport::GroupId;
 
 const ONE: GroupId = GroupId(1);
 const OTHER: GroupId = GroupId(2);

@@ -3,10 +3,10 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use host::DatabaseId;
-use runtime::counters::NodeCounter;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
+use wallaby_host::DatabaseId;
+use wallaby_runtime::counters::NodeCounter;
 
 use crate::idle::counter;
 use crate::named::{create, write};

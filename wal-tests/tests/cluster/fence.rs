@@ -11,20 +11,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::HostConfig;
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft_log::{Entry, Membership, Payload, log_id_of, position_of};
-use runtime::requests::Level;
-use wal::{
-    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
-    PageCount, PageNumber, PageSize, Position,
-};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use wallaby_raft_log::{Entry, Membership, Payload, log_id_of, position_of};
+use wallaby_runtime::requests::Level;
+use wallaby_wal::{
+    Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaHeader, DeltaWriter, Encoding,
+    PageCount, PageNumber, PageSize, Position,
+};
 
 type Content = EntryPayload<Payload, Membership>;
 

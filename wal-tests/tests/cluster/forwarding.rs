@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
-use runtime::requests::{Level, RequestError};
-use sql::{RequestKind, Value};
 use wal_tests::in_process::{InProcessCluster, request};
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_sql::{RequestKind, Value};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -147,7 +147,8 @@ fn batched_writes_are_independent_and_ordered() {
             let response = cluster
                 .query(leader, Level::Strong, select, TIMEOUT)
                 .unwrap();
-            let sql::StatementResult::Rows(rows) = &response.reply.outcomes[0].result else {
+            let wallaby_sql::StatementResult::Rows(rows) = &response.reply.outcomes[0].result
+            else {
                 panic!("{response:?}");
             };
             assert_eq!(rows.values, [[Value::Text(b"abd".to_vec())]]);

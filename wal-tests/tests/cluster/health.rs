@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use replica::Database;
-use runtime::checks::{Check, Problem, Severity};
-use runtime::health_report::{ClusterHealth, Finding};
-use runtime::promises::{Promise, Verdict};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
+use wallaby_replica::Database;
+use wallaby_runtime::checks::{Check, Problem, Severity};
+use wallaby_runtime::health_report::{ClusterHealth, Finding};
+use wallaby_runtime::promises::{Promise, Verdict};
 
 /// The simulated time within which every node knows of a change.
 const PROPAGATION: Duration = Duration::from_secs(3);

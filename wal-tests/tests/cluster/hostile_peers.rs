@@ -9,13 +9,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_log::{Member, Membership, StoredMembership, log_id_of};
-use replica::files::Manifest;
-use transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
-use wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_raft_log::{Member, Membership, StoredMembership, log_id_of};
+use wallaby_replica::files::Manifest;
+use wallaby_transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
+use wallaby_wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 
 /// Request and stream kinds; see `api/call.rs`.
 const VOTE: u8 = 1;
@@ -497,8 +497,8 @@ impl Generator {
         let nodes = BTreeMap::from([(UNKNOWN_ID, Member::default())]);
         let members = Membership::new(vec![BTreeSet::from([UNKNOWN_ID])], nodes).unwrap();
         let manifest = Manifest {
-            settings: wal::Settings::default(),
-            version_vector: wal::VersionVector::default(),
+            settings: wallaby_wal::Settings::default(),
+            version_vector: wallaby_wal::VersionVector::default(),
             applied,
             data: self.position(),
             membership: StoredMembership::new(self.position().map(log_id_of), members),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use runtime::idempotency_key::IdempotencyKey;
-use runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::RequestKind;
 
 /// The reply has 6 kB, like that of a worker which claims a job.
 const INSERT: &str = "INSERT INTO t VALUES(1) RETURNING rowid, randomblob(6000)";
@@ -216,7 +216,7 @@ fn leader_crashes_neither_lose_nor_duplicate_writes() {
 #[test]
 fn snapshot_includes_cached_replies() {
     simulated(|| {
-        let tune = |options: &mut host::HostConfig| {
+        let tune = |options: &mut wallaby_host::HostConfig| {
             options.database.log_tail_bytes = 0;
             options.database.log_segment_bytes = 64 << 10;
             options.database.checkpoint_wal_bytes = 64 << 10;

@@ -3,10 +3,10 @@
 use std::fs;
 use std::sync::Arc;
 
-use runtime::counters::{Counted as _, NodeCounter};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::simulation::disk::Disk;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::counters::{Counted as _, NodeCounter};
 
 use crate::in_flight::fixture::three_nodes;
 

@@ -3,8 +3,8 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use runtime::requests::Level;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::Level;
 
 use crate::transactions::fixture::{READ, others, start};
 

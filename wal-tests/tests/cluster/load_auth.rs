@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use replica::{BackupFormat, BackupRequest, Database};
-use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
-use runtime::requests::{RequestError, SqlResponse};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
+use wallaby_replica::{BackupFormat, BackupRequest, Database};
+use wallaby_runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use wallaby_runtime::requests::{RequestError, SqlResponse};
 
 /// Grants the backup and load permissions to one user while the flag is set.
 #[derive(Debug)]

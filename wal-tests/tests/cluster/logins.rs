@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use host::Host;
-use runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
-use runtime::logins::LoginError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
+use wallaby_host::Host;
+use wallaby_runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
+use wallaby_runtime::logins::LoginError;
 
 const HASH_TIME: Duration = Duration::from_millis(25);
 const SECOND: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ where
     let store = Arc::new(Store::default());
     let cluster = InProcessCluster::start(1, 0, |options| {
         options.credential_store = Some(store.clone());
-        options.memory = runtime::memory::MemoryLimit::new(memory_bytes);
+        options.memory = wallaby_runtime::memory::MemoryLimit::new(memory_bytes);
     });
     cluster.join(cluster.spawn(test(cluster.host(0), store)));
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use runtime::requests::{Level, RequestError};
-use runtime::status::MemberRole;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_runtime::status::MemberRole;
 
 /// Waits until the nodes in `at` report the expected members. The leader counts as a voter.
 #[track_caller]

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use host::{DatabaseId, DatabaseState, Location, Seed};
-use runtime::requests::SqlRequest;
-use runtime::status::NodeStatus;
-use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
+use wallaby_host::{DatabaseId, DatabaseState, Location, Seed};
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_runtime::status::NodeStatus;
+use wallaby_sql::RequestKind;
 
 /// Creates a named database. On slow disks, the work continues after a request has timed out.
 pub(crate) fn create(cluster: &InProcessCluster, name: &str) -> DatabaseId {

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use runtime::requests::{Level, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::{Level, RequestError};
 
 /// Starts a cluster with a table. Also returns the leader and a follower.
 fn cluster() -> (InProcessCluster, usize, usize) {

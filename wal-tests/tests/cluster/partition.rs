@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::requests::{Level, RequestError};
-use runtime::status::MemberRole;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_runtime::status::MemberRole;
 
 use crate::writers::Writers;
 

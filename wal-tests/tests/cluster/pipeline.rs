@@ -4,14 +4,14 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use runtime::counters::NodeCounter;
-use runtime::requests::{Level, RequestError};
 use rusqlite::auto_extension::register_auto_extension;
-use sql::{ErrorCode, StatementResult};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_sql::{ErrorCode, StatementResult};
 
 use crate::idempotency;
 use crate::idle::counter;

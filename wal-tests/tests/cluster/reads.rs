@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
-use sql::{RequestKind, StatementResult, Value as Cell};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::Rule;
 use wal_tests::simulation::disk::Disk;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::{RequestKind, StatementResult, Value as Cell};
 
 const READ: &str = "SELECT n FROM counter";
 

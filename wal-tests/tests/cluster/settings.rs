@@ -1,8 +1,8 @@
 //! Cluster-wide settings that a client changes with a pragma.
 
-use sql::StatementResult;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
+use wallaby_sql::StatementResult;
 
 /// Returns whether the current leader rejects a row that has no parent.
 fn is_enforced(cluster: &InProcessCluster) -> bool {

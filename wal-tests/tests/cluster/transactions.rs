@@ -6,9 +6,9 @@ pub(crate) mod fixture;
 mod limits;
 mod snapshots;
 
-use sql::ErrorCode;
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
+use wallaby_sql::ErrorCode;
 
 use fixture::{Connection, READ, assert_rows, others, start};
 

@@ -3,14 +3,14 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use host::HostConfig;
-use ops::{Webhook, WebhookOptions};
-use runtime::changes::Retention;
-use runtime::checks::{Check, Problem, Severity};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
 use wal_tests::webhook::{Mode, Receiver};
+use wallaby_host::HostConfig;
 use wallaby_http::encoding::duration;
+use wallaby_ops::{Webhook, WebhookOptions};
+use wallaby_runtime::changes::Retention;
+use wallaby_runtime::checks::{Check, Problem, Severity};
 
 /// Enough for an election. Waiting for one by polling would cost more CPU time.
 const FAILOVER: Duration = Duration::from_secs(6);

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use host::HostConfig;
-use runtime::counters::{Counted as _, NodeCounter};
-use runtime::requests::Level;
-use transport::{Resolver, Sockets, SystemSockets};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::{Path, Rule};
 use wal_tests::seed::{self, Random};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_runtime::counters::{Counted as _, NodeCounter};
+use wallaby_runtime::requests::Level;
+use wallaby_transport::{Resolver, Sockets, SystemSockets};
 
 use crate::in_flight::catch_up::purge_eagerly;
 use crate::in_flight::fixture::others;
@@ -88,7 +88,7 @@ fn cluster_works_across_continents() {
         cluster.start_node(3);
         cluster.wait_ready();
         cluster.wait_converged();
-        let transfer = |node: replica::Database| async move {
+        let transfer = |node: wallaby_replica::Database| async move {
             node.admin().step_down(None, true, WAIT_TIMEOUT, None).await
         };
         cluster

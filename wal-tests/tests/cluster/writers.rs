@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, Value};
 use tokio::task::JoinHandle;
 use wal_tests::checker;
 use wal_tests::in_process::{InProcessCluster, SharedNode, current};
 use wal_tests::seed::Random;
 use wal_tests::workload::{Attempt, CommitStatus, History, TABLE};
+use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use wallaby_sql::{Parameter, Program, RequestKind, RqliteProgram, Statement, Value};
 
 /// Clients that write through all nodes until [`Self::finish`].
 pub(crate) struct Writers {

@@ -27,7 +27,6 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use oracle::Expectation;
-use pages::{Directory, StartLock};
 use scenario::NodeTrace;
 use tokio::runtime::Runtime;
 use wal_tests::recorder::{self, FailureKind, Fault};
@@ -35,6 +34,7 @@ use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::torn_disk::{DiskImage, Tear, TornDisk};
 use wal_tests::trace::{self, Event};
+use wallaby_pages::{Directory, StartLock};
 
 /// On average, one crash in this many is followed by further crashes during its recovery.
 const DEPTH_TWO_EVERY: usize = 8;
@@ -142,10 +142,12 @@ impl Checker {
         let recording = recorder::watch(&dir, fault);
         let options = node_trace.options(dir.clone());
         let recover = || {
-            self.runtime
-                .block_on(replica::recover_offline(&options.node, &options.database))
+            self.runtime.block_on(wallaby_replica::recover_offline(
+                &options.node,
+                &options.database,
+            ))
         };
-        let close = |offline: Option<replica::Offline>| {
+        let close = |offline: Option<wallaby_replica::Offline>| {
             offline.iter().for_each(|offline| offline.log.close());
         };
         let recovered = catch_unwind(AssertUnwindSafe(|| recover().map(close)));

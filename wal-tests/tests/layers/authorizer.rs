@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use sql::{
+use wal_tests::replies::{failed, without_code};
+use wal_tests::scratch;
+use wallaby_sql::{
     ErrorCode, Program, Reply, RequestKind, Statement, StatementResult, StepError, Writer,
     WriterOptions,
 };
-use wal_tests::replies::{failed, without_code};
-use wal_tests::scratch;
 
 fn request(kind: RequestKind, sql: &str) -> Program {
     Program::new(
@@ -95,7 +95,7 @@ fn request_with_disallowed_pragma_does_not_run() {
     let StatementResult::Rows(rows) = only(&replies[1]) else {
         panic!("rows expected");
     };
-    assert_eq!(rows.values, [[sql::Value::Integer(0)]]);
+    assert_eq!(rows.values, [[wallaby_sql::Value::Integer(0)]]);
 }
 
 #[test]
@@ -167,7 +167,11 @@ fn temporary_objects_end_with_their_request() {
             let StatementResult::Rows(rows) = only(&replies[1]) else {
                 panic!("rows expected");
             };
-            assert_eq!(rows.values, [[sql::Value::Integer(0)]], "{kind:?} {sql}");
+            assert_eq!(
+                rows.values,
+                [[wallaby_sql::Value::Integer(0)]],
+                "{kind:?} {sql}"
+            );
         }
     }
 }
@@ -460,7 +464,7 @@ fn recompiled_statement_is_authorized_again() {
 
 #[test]
 fn database_list_hides_file_path() {
-    use sql::Value;
+    use wallaby_sql::Value;
 
     let texts = [
         "PRAGMA database_list",

@@ -6,13 +6,13 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pages::{
-    AutoVacuum, Captured, Checkpoint, CommitDecision, Database, DatabaseOptions, Gate, StartLock,
-};
 use rusqlite::{Connection, ErrorCode};
-use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::test_database::{TestDatabase, reader, redo, run};
+use wallaby_pages::{
+    AutoVacuum, Captured, Checkpoint, CommitDecision, Database, DatabaseOptions, Gate, StartLock,
+};
+use wallaby_wal::{Delta, PageSize};
 
 fn create(dir: &Path, options: DatabaseOptions) -> TestDatabase {
     TestDatabase::create(dir, PageSize::DEFAULT, AutoVacuum::None, options)
@@ -223,8 +223,8 @@ fn database_is_send_and_snapshot_is_sync() {
     const fn sent<T: Send>() {}
     const fn shared<T: Sync>() {}
     sent::<Database>();
-    sent::<pages::DatabaseSnapshot>();
-    shared::<pages::DatabaseSnapshot>();
+    sent::<wallaby_pages::DatabaseSnapshot>();
+    shared::<wallaby_pages::DatabaseSnapshot>();
     let dir = scratch::in_memory();
     let mut node = create(dir.path(), DatabaseOptions::default());
     std::thread::spawn(move || {
@@ -272,7 +272,10 @@ fn panic_in_gate_latches_database() {
         database.save_record(at, Some(at), b""),
         database.close(),
     ] {
-        assert!(matches!(result, Err(pages::Error::Latched)), "{result:?}");
+        assert!(
+            matches!(result, Err(wallaby_pages::Error::Latched)),
+            "{result:?}"
+        );
     }
     assert!(!page_check.has_connections());
     redo(dir.path(), &[]).unwrap();
@@ -287,7 +290,7 @@ fn commit_bypassing_gate_latches_database() {
     node.sql().execute_batch(sql).unwrap();
     assert!(matches!(
         node.database.snapshot(),
-        Err(pages::Error::Latched)
+        Err(wallaby_pages::Error::Latched)
     ));
     assert!(node.reader().prepare("SELECT * FROM t").is_err());
 }

@@ -12,24 +12,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use host::{Host, HostConfig};
 use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
-use pages::CheckpointRecord;
-use raft_log::codec::decode_membership;
-use raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
-use raft_log::{
+use tokio::runtime::Runtime;
+use wal_tests::scratch;
+use wallaby_host::{Host, HostConfig};
+use wallaby_pages::CheckpointRecord;
+use wallaby_raft_log::codec::decode_membership;
+use wallaby_raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
+use wallaby_raft_log::{
     Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
 };
-use runtime::requests::{Level, SqlRequest};
-use sql::{Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
-use tokio::runtime::Runtime;
-use wal::{
+use wallaby_runtime::requests::{Level, SqlRequest};
+use wallaby_sql::{Program, RequestKind, RqliteProgram, Statement, StatementResult, Value};
+use wallaby_wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
     PageHash, PageNumber,
 };
-use wal_tests::scratch;
 
 /// Upper bound for every wait in this module.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,14 +12,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use pages::{AutoVacuum, Checkpoint, DatabaseOptions};
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
 use wal_tests::test_database::TestDatabase;
+use wallaby_pages::{AutoVacuum, Checkpoint, DatabaseOptions};
+use wallaby_wal::{Delta, PageSize};
 
 const STEPS: usize = 30;
 

@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{Extensions, Script, build, dump};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_sql::{Extensions, Script, build, dump};
 
 /// Pairs of a schema and an INSERT template for row `{n}`. Views and other derived objects follow
 /// the tables that they depend on.
@@ -181,7 +181,7 @@ fn dump_round_trips_all_table_kinds() {
             true,
             &extensions,
             Duration::from_secs(60),
-            &sql::CancelToken::default(),
+            &wallaby_sql::CancelToken::default(),
         );
         made.unwrap_or_else(|error| panic!("{error}\n{script}"));
         let restored = content(&after);

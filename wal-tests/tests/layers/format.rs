@@ -14,17 +14,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rusqlite::Connection;
-use wal::format::{frame_bytes, frame_offset};
-use wal::index::{
+use wal_tests::scratch;
+use wal_tests::seed::{Random, seed};
+use wallaby_wal::format::{frame_bytes, frame_offset};
+use wallaby_wal::index::{
     self, BACKFILL_OFFSET, REGION_BYTES, Region, append, clean_up, is_occupied, lookup,
     page_numbers_offset, region_of_frame,
 };
-use wal::{
+use wallaby_wal::{
     ByteOrder, Checksum, End, FrameHeader, IndexHeader, PageNumber, PageSize, Stop, Transaction,
     Transactions, WalHeader,
 };
-use wal_tests::scratch;
-use wal_tests::seed::{Random, seed};
 
 // WALs written by SQLite.
 

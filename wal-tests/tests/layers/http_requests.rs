@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use runtime::requests::Level;
-use sql::{Parameter, Statement, Value};
 use wal_tests::seed::{Random, seed};
 use wallaby_http::encoding::duration;
 use wallaby_http::encoding::request::{
     ParseError, is_plain_text, parse_statements, plain_statement,
 };
 use wallaby_http::server::parameters::{ParameterError, Parameters, RequestedLevel};
+use wallaby_runtime::requests::Level;
+use wallaby_sql::{Parameter, Statement, Value};
 
 fn text(text: &str) -> Value {
     Value::Text(text.as_bytes().to_vec())

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use runtime::status::{MemberRole, MemberStatus};
-use sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 use wallaby_http::encoding::response::{Envelope, Format, render};
 use wallaby_http::handlers::nodes;
+use wallaby_runtime::status::{MemberRole, MemberStatus};
+use wallaby_sql::{Outcome, Reply, RequestKind, Rows, StatementResult, Value};
 
 fn text(text: &str) -> Value {
     Value::Text(text.as_bytes().to_vec())
@@ -172,7 +172,7 @@ fn expression_blob_keeps_bytes_regardless_of_first_row() {
         columns: vec!["declared".to_owned(), "expression".to_owned()],
         types: vec!["text".to_owned(), "text".to_owned()],
         declared: vec![true, false],
-        values: sql::PackedRows::from_iter([
+        values: wallaby_sql::PackedRows::from_iter([
             vec![text("a"), text("a")],
             vec![Value::Blob(vec![b'b', 0xff]), Value::Blob(vec![b'b', 0xff])],
         ]),

@@ -4,11 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use pages::{AutoVacuum, CheckpointRecord, DatabaseOptions, Error, Installation, Redo, StartLock};
-use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::sqlite_shell::SqliteShell;
 use wal_tests::test_database::{TestDatabase, redo, redo_with, run};
+use wallaby_pages::{
+    AutoVacuum, CheckpointRecord, DatabaseOptions, Error, Installation, Redo, StartLock,
+};
+use wallaby_wal::{Delta, PageSize};
 
 const VALUES: &str = "SELECT DISTINCT v FROM t; PRAGMA integrity_check";
 

@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
 use rusqlite::Connection;
-use wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::test_database::{TestDatabase, reader, replicate, run, with_change};
+use wallaby_pages::{AutoVacuum, Change, Checkpoint, DatabaseOptions, Error};
+use wallaby_wal::{DatabaseHash, Delta, PageCount, PageSize, WalHeader, index};
 
 const WAIT: Duration = Duration::from_millis(2);
 
@@ -321,10 +321,10 @@ fn leave_half_written_tail(replica: &TestDatabase, frames: u32) {
     let shm = format!("{}-shm", replica.path().display());
     // Use child processes: closing the file here would release SQLite's locks.
     let bytes = Command::new("cat").arg(&shm).output().unwrap().stdout;
-    let header = wal::IndexHeader::parse_copies(&bytes).unwrap();
+    let header = wallaby_wal::IndexHeader::parse_copies(&bytes).unwrap();
     let mut region: Box<index::Region> = Box::new(bytes[..index::REGION_BYTES].try_into().unwrap());
     for frame in header.frame_max + 1..=header.frame_max + frames {
-        let page = wal::PageNumber::new(frame % 7 + 1).unwrap();
+        let page = wallaby_wal::PageNumber::new(frame % 7 + 1).unwrap();
         index::append(&mut region, index::region_of_frame(frame), page).unwrap();
     }
     let of = format!("of={shm}");
@@ -435,7 +435,7 @@ fn snapshot_is_stable_and_blocks_checkpoints() {
                 let mut page = vec![0; 1024];
                 (1..=image.page_count().0)
                     .map(|number| {
-                        let number = wal::PageNumber::new(number).unwrap();
+                        let number = wallaby_wal::PageNumber::new(number).unwrap();
                         image.read(number, &mut page).unwrap();
                         page.clone()
                     })
@@ -444,7 +444,7 @@ fn snapshot_is_stable_and_blocks_checkpoints() {
             read.join().unwrap()
         });
         assert!(frozen == before);
-        let beyond = wal::PageNumber::new(image.page_count().0 + 1).unwrap();
+        let beyond = wallaby_wal::PageNumber::new(image.page_count().0 + 1).unwrap();
         assert!(image.read(beyond, &mut [0; 1024]).is_err());
         drop(image);
         assert!(node.checkpoint(Checkpoint::Passive).unwrap().complete);

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
-use sql::{IntegrityError, check_integrity};
 use wal_tests::scratch;
+use wallaby_sql::{IntegrityError, check_integrity};
 
 /// Schemas that depend on the application, each with the name that must be reported.
 const SCHEMAS: [(&str, &str); 7] = [

@@ -6,18 +6,18 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
 use rusqlite::Connection;
-use sql::{
-    CancelToken, Extensions, Limits, Outcome, Program, ReaderThreads, Readers, ReadersOptions,
-    Reply, RequestKind, Rows, RqliteProgram, Statement, StatementResult, Value, Writer,
-    WriterOptions,
-};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::isolated;
 use wallaby_http::encoding::request::{ParseError, parse_statements};
 use wallaby_http::encoding::response::{Envelope, Format, output};
+use wallaby_pages::{SpillFile, SpillOptions, SpillUsage, limit_heap};
+use wallaby_sql::{
+    CancelToken, Extensions, Limits, Outcome, Program, ReaderThreads, Readers, ReadersOptions,
+    Reply, RequestKind, Rows, RqliteProgram, Statement, StatementResult, Value, Writer,
+    WriterOptions,
+};
 
 /// SQLite's heap limit in these tests.
 const HEAP_BYTES: u64 = 96 << 20;

@@ -9,12 +9,12 @@ use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, scrip
 use futures_util::TryStreamExt;
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use raft_log::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
-use raft_log::{LogId, position_of};
-use wal::ClusterId;
 use wal_tests::files::{FaultyFiles, Keep};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_raft_log::log::{Files as _, Log, LogError, LogIdentity, LogOptions, RealFiles};
+use wallaby_raft_log::{LogId, position_of};
+use wallaby_wal::ClusterId;
 
 #[test]
 fn log_survives_reopen_on_real_disk() {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::log_model::{IDENTITY, Model, Op, SMALL, Session, entry, log_id, script, vote};
-use raft_log::log::{Files, Log, LogError, SegmentName};
-use raft_log::{LogId, position_of};
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
+use wallaby_raft_log::log::{Files, Log, LogError, SegmentName};
+use wallaby_raft_log::{LogId, position_of};
 
 /// An open log of several segments. Only the first has a record of the vote.
 fn filled() -> (FaultyFiles, Session, Vec<String>) {

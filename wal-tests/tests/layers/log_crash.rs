@@ -12,9 +12,9 @@
 
 use super::log_model::{Model, Op, SMALL, Session, entry, log_id, models, script};
 use openraft::storage::RaftLogStorage;
-use raft_log::log::LogOptions;
 use wal_tests::files::{Fault, FaultyFiles, Keep};
 use wal_tests::seed::{Random, seed};
+use wallaby_raft_log::log::LogOptions;
 
 /// Runs a script until it ends or an operation fails, and returns `(acked, submitted)`. If
 /// `pipelined`, waits for acknowledgements only occasionally, so that batches hold many records.

@@ -8,14 +8,14 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 use openraft::{EntryPayload, RaftLogReader};
-use raft_log::log::{Files, Log, LogError, LogIdentity, LogOptions};
-use raft_log::{
-    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
-};
 use tokio::runtime::{Builder, Runtime};
-use wal::ClusterId;
 use wal_tests::files::FaultyFiles;
 use wal_tests::seed::Random;
+use wallaby_raft_log::log::{Files, Log, LogError, LogIdentity, LogOptions};
+use wallaby_raft_log::{
+    Entry, LeaderId, LogId, Member, Membership, Payload, TypeConfig, Vote, position_of,
+};
+use wallaby_wal::ClusterId;
 
 pub(crate) const IDENTITY: LogIdentity = LogIdentity {
     cluster: ClusterId(0xc1),

@@ -9,9 +9,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageError};
-use raft_log::log::{Log, RealFiles};
-use raft_log::{Applied, LogId, StoredMembership, TypeConfig};
 use wal_tests::scratch;
+use wallaby_raft_log::log::{Log, RealFiles};
+use wallaby_raft_log::{Applied, LogId, StoredMembership, TypeConfig};
 
 /// A minimal state machine, which the suite requires.
 #[derive(Clone, Default)]

@@ -1,6 +1,6 @@
 //! SQL text without its values.
 
-use sql::{normalize, normalize_invalid};
+use wallaby_sql::{normalize, normalize_invalid};
 
 /// Each line has a text and its result. Every value contains a 7 or a z.
 const CASES: &str = r#"

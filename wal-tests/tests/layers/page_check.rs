@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PageLocation};
-use sql::{
-    CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
-    RequestKind, Statement,
-};
-use wal::{PageNumber, PageSize, Stored};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::test_database::{TestDatabase, replicate, run};
+use wallaby_pages::{AutoVacuum, Checkpoint, DatabaseOptions, Error, PageCheck, PageLocation};
+use wallaby_sql::{
+    CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, Reply,
+    RequestKind, Statement,
+};
+use wallaby_wal::{PageNumber, PageSize, Stored};
 
 const ALL: &str = "SELECT sum(length(v)), sum(instr(v, 'z')) FROM t";
 
@@ -63,7 +63,7 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
     Readers::open_verified(options, page_check.cloned()).unwrap()
 }
 
-fn query(readers: &Readers, sql: &str) -> Result<Reply, pages::CorruptPage> {
+fn query(readers: &Readers, sql: &str) -> Result<Reply, wallaby_pages::CorruptPage> {
     let request = Program::new(
         RequestKind::Query,
         [Statement {
@@ -82,7 +82,7 @@ fn query(readers: &Readers, sql: &str) -> Result<Reply, pages::CorruptPage> {
             done,
         )
         .unwrap();
-    let read: sql::ReadResult = receive.recv().unwrap();
+    let read: wallaby_sql::ReadResult = receive.recv().unwrap();
     read.map(|(reply, _)| reply)
 }
 

@@ -10,11 +10,11 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{
+use wal_tests::replies::{failed, without_code};
+use wallaby_sql::{
     CancelToken, Extensions, Limits, Parameter, Program, QueueFull, ReaderThreads, Readers,
     ReadersOptions, Reply, RequestKind, RqliteProgram, Statement, StatementResult, Value,
 };
-use wal_tests::replies::{failed, without_code};
 
 const WRITE_IN_QUERY: &str = "attempt to change database via query operation";
 

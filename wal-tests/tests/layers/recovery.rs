@@ -4,16 +4,16 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-use pages::{
-    AutoVacuum, Change, Checkpoint, CheckpointRecord, DatabaseOptions, Error, Installation, Redo,
-    StartLock, genesis_page,
-};
 use rusqlite::{Connection, ErrorCode};
-use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
 use wal_tests::sql_workload::{Step, Workload};
 use wal_tests::test_database::{TestDatabase, position, redo, with_change};
+use wallaby_pages::{
+    AutoVacuum, Change, Checkpoint, CheckpointRecord, DatabaseOptions, Error, Installation, Redo,
+    StartLock, genesis_page,
+};
+use wallaby_wal::{Delta, PageSize};
 
 const PAGE_BYTES: usize = 1024;
 

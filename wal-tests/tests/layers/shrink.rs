@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use pages::{AutoVacuum, Checkpoint, DatabaseOptions};
-use wal::PageSize;
 use wal_tests::scratch;
 use wal_tests::test_database::{TestDatabase, replicate};
+use wallaby_pages::{AutoVacuum, Checkpoint, DatabaseOptions};
+use wallaby_wal::PageSize;
 
 const WAIT: Duration = Duration::from_millis(2);
 

@@ -4,9 +4,9 @@ use std::fs;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use archive::SourceFile;
 use rusqlite::Connection;
 use wal_tests::scratch;
+use wallaby_archive::SourceFile;
 
 const GROW: &str = "INSERT INTO t VALUES(randomblob(300000));";
 const CHECKPOINT: &str = "PRAGMA wal_checkpoint;";

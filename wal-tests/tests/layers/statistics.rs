@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{CancelToken, Member, Program, RequestKind, Writer, WriterOptions};
-use sql::{StatementTotals, Statistics, StatisticsBudget};
+use wallaby_sql::{CancelToken, Member, Program, RequestKind, Writer, WriterOptions};
+use wallaby_sql::{StatementTotals, Statistics, StatisticsBudget};
 
 /// Runs each text as a client's request, in as few batches as possible.
 fn run(statistics: &Arc<Statistics>, texts: impl IntoIterator<Item = impl Into<String>>) {

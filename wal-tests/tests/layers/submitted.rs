@@ -1,10 +1,10 @@
 //! Pages that a mount submits. The fuzz target `mount` covers arbitrary ones.
 
-use pages::{AutoVacuum, CommitDecision, DatabaseOptions, FullReason, SubmitError};
 use rusqlite::{Connection, MAIN_DB};
-use wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
 use wal_tests::scratch;
 use wal_tests::test_database::{TestDatabase, changed_pages, run};
+use wallaby_pages::{AutoVacuum, CommitDecision, DatabaseOptions, FullReason, SubmitError};
+use wallaby_wal::{DatabaseHash, Delta, PageCount, PageNumber, PageSize};
 
 fn create(dir: &scratch::Dir, size: PageSize, auto_vacuum: AutoVacuum) -> TestDatabase {
     TestDatabase::create(dir.path(), size, auto_vacuum, DatabaseOptions::default())
@@ -40,7 +40,7 @@ fn transactions_of_plain_sqlite_are_accepted() {
             follower.inject(&delta).unwrap();
             for node in [&mut leader, &mut follower] {
                 assert!(*node.reader().serialize(MAIN_DB).unwrap() == *after);
-                node.checkpoint(pages::Checkpoint::Passive).unwrap();
+                node.checkpoint(wallaby_pages::Checkpoint::Passive).unwrap();
             }
         };
         for sql in [
@@ -111,8 +111,9 @@ fn invalid_pages_are_not_proposed() {
     assert_eq!(leader.decisions.asked(), 1);
     assert_eq!(leader.pages(), before);
 
-    let spool = pages::SpooledBytes::new(dir.path().join("spool"), 4096);
-    let pushed = pages::SubmittedPages::new(size, spool, 500).push(PageNumber::FIRST, &before[0]);
+    let spool = wallaby_pages::SpooledBytes::new(dir.path().join("spool"), 4096);
+    let pushed =
+        wallaby_pages::SubmittedPages::new(size, spool, 500).push(PageNumber::FIRST, &before[0]);
     assert!(matches!(
         pushed,
         Err(SubmitError::Full(FullReason::TooLarge { .. }))

@@ -2,14 +2,14 @@
 
 use std::ffi::{c_int, c_void};
 
-use pages::{AutoVacuum, DatabaseOptions, Publisher, Wait};
 use rusqlite::{Connection, ffi};
-use sql::{RequestKind, RqliteProgram, Statement, Writer, WriterOptions};
-use wal::Delta;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::sql_workload::{Step, Workload};
 use wal_tests::test_database::TestDatabase;
+use wallaby_pages::{AutoVacuum, DatabaseOptions, Publisher, Wait};
+use wallaby_sql::{RequestKind, RqliteProgram, Statement, Writer, WriterOptions};
+use wallaby_wal::Delta;
 
 use crate::differential::{checkpoint, integrity_check, replica, rows, run_to_end};
 

@@ -9,7 +9,6 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, SystemTime};
 
-use archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
 use wal_tests::certificates::CertificateAuthority;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::ports;
@@ -18,6 +17,7 @@ use wal_tests::scratch;
 use wal_tests::seed::seed;
 use wal_tests::subprocess::isolated_with;
 use wal_tests::third_party::{NO_PROXIES, Setup, sources};
+use wallaby_archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
 
 #[test]
 fn archive_restores_despite_store_faults() {

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use archive::{ArchiveKey, Catalog, Store, Target};
-use wal::CommitTime;
 use wal_tests::client::{Client, Outcome, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_archive::{ArchiveKey, Catalog, Store, Target};
+use wallaby_wal::CommitTime;
 
 /// The workload: schema changes, small and large writes, `VACUUM` and a load.
 const HISTORY: [&str; 11] = [
@@ -143,7 +143,7 @@ fn every_state_is_restorable_after_cluster_loss() {
     let store = store.with_key(Some(ArchiveKey::read(&key).unwrap()));
     let catalog = Catalog::load(&store).unwrap();
     let expect = |target: Target, state: &State| {
-        let restored = archive::restore(&catalog, None, target, &file, &mut |_| {});
+        let restored = wallaby_archive::restore(&catalog, None, target, &file, &mut |_| {});
         let restored = restored.unwrap_or_else(|error| panic!("{target:?}: {error}"));
         assert!(
             fs::read(&file).unwrap() == state.snapshot.bytes,

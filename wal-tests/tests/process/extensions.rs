@@ -111,6 +111,6 @@ fn missing_symbol_is_named() {
     let dir = scratch::on_disk();
     let file = dir.path().join("unresolved.so");
     compile(&file);
-    let error = sql::Extensions::check(&[file]).unwrap_err();
+    let error = wallaby_sql::Extensions::check(&[file]).unwrap_err();
     assert!(error.reason.contains("absent_function"), "{error}");
 }

@@ -4,11 +4,11 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use runtime::checks::Check;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
+use wallaby_runtime::checks::Check;
 
 /// Sets or removes a flag for the next start of a node.
 pub(super) fn set_flag(cluster: &mut ProcessCluster, node: usize, flag: &str, value: Option<&str>) {

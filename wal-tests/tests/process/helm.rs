@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::SanType;
-use runtime::auth::Permission;
 use serde_json::{Value, json};
 use wal_tests::certificates::CertificateAuthority;
 use wal_tests::process;
 use wal_tests::third_party::{Setup, command};
 use wallaby_http::Page;
+use wallaby_runtime::auth::Permission;
 
 use pods::{NAMESPACE, Pods};
 

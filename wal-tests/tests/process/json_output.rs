@@ -158,7 +158,7 @@ fn results_are_json() {
         if line.starts_with("mount") && !Mount::is_available() {
             continue;
         }
-        let now = archive::timestamp::text(archive::timestamp::now());
+        let now = wallaby_archive::timestamp::text(wallaby_archive::timestamp::now());
         let line = line.replace("ARCHIVE", &archive).replace("NOW", &now);
         let mut child = Command::new(binary())
             .args(line.split(' '))

@@ -5,12 +5,12 @@ mod raw_mount;
 
 use std::time::Duration;
 
-use mount_protocol::{LeaderMessage, MountMessage, Page, Submission, frame};
 use serde_json::json;
 use wal_tests::client::{Client, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_mount_protocol::{LeaderMessage, MountMessage, Page, Submission, frame};
 
 use raw_mount::{RawMount, hello};
 
@@ -136,8 +136,8 @@ fn random_message(random: &mut Random, index: u64) -> MountMessage {
         9 => MountMessage::Release,
         12 => MountMessage::Yield(None),
         13 => MountMessage::Move(None),
-        14 => MountMessage::Report(mount_protocol::Report {
-            command: Some(mount_protocol::CommandState::Standby),
+        14 => MountMessage::Report(wallaby_mount_protocol::Report {
+            command: Some(wallaby_mount_protocol::CommandState::Standby),
             failure: Some("\u{1b}".repeat(image.len())),
         }),
         10 | 11 => MountMessage::Pages(vec![Page { number, image }; random.below(3)]),

@@ -8,13 +8,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pages::{CheckpointRecord, Redo, StartLock};
 use serde_json::Value;
-use wal::{PageHash, PageNumber};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::corruption::{flip, log_file};
 use wal_tests::seed::{Random, seed};
+use wallaby_pages::{CheckpointRecord, Redo, StartLock};
+use wallaby_wal::{PageHash, PageNumber};
 
 const REJOIN_MESSAGE: &str = "rejoining with a new Raft ID";
 

@@ -4,7 +4,6 @@
 use std::fs;
 use std::process::Command;
 
-use pages::CheckpointRecord;
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::faulty_cluster::{FaultyCluster, control};
@@ -13,6 +12,7 @@ use wal_tests::halt::{self, Halt};
 use wal_tests::hrana::Stream;
 use wal_tests::process::binary;
 use wal_tests::scratch;
+use wallaby_pages::CheckpointRecord;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_node_with_faults");
 

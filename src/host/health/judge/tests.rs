@@ -13,8 +13,8 @@ use crate::peers::messages::Evidence;
 use crate::peers::nodes::Node;
 use crate::record::Source;
 use Change::*;
-use runtime::checks::{Severity, Topic};
-use runtime::status::MemberStatus;
+use wallaby_runtime::checks::{Severity, Topic};
+use wallaby_runtime::status::MemberStatus;
 
 /// A deviation from a healthy cluster. A leading number is the name and the Raft ID of a node.
 #[derive(Clone, Copy, Debug)]

@@ -5,7 +5,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::*;
-use transport::GroupId;
+use wallaby_transport::GroupId;
 
 const NODES: usize = 3;
 const GROUPS: usize = 4;

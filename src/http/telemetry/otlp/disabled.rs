@@ -40,7 +40,7 @@ impl RequestTracer {
 }
 
 impl TracedRequest {
-    pub(crate) fn wrote(&self, _: transport::GroupId, _: &[u64]) {
+    pub(crate) fn wrote(&self, _: wallaby_transport::GroupId, _: &[u64]) {
         match *self {}
     }
 

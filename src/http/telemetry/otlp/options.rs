@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use transport::ClientTls;
+use wallaby_transport::ClientTls;
 
 /// The settings of the OpenTelemetry exporter.
 #[derive(Clone, Debug)]

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{BackupFormat, failed};
-use mutants::Bug;
-use pages::DatabaseImage;
-use runtime::config::DatabaseConfig;
-use runtime::requests::RequestError;
-use sql::{Extensions, JournalMode};
-use store::disk_space::reserve;
-use store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
-use store::snapshot::PinnedSnapshot;
+use wallaby_mutants::Bug;
+use wallaby_pages::DatabaseImage;
+use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::requests::RequestError;
+use wallaby_sql::{Extensions, JournalMode};
+use wallaby_store::disk_space::reserve;
+use wallaby_store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
+use wallaby_store::snapshot::PinnedSnapshot;
 
 pub(super) struct Source {
     /// The copy, which exists only if there is no `snapshot`.
@@ -37,7 +37,7 @@ impl Source {
             BackupFormat::Wal => JournalMode::Wal,
             _ => JournalMode::Delete,
         };
-        let page_count = if mutants::is(Bug::TrailingPagesBackedUp) {
+        let page_count = if wallaby_mutants::is(Bug::TrailingPagesBackedUp) {
             pinned.page_count()
         } else {
             pinned.header_page_count().map_err(failed)?
@@ -71,7 +71,7 @@ impl Source {
             tracing::debug!(%error, "streaming a backup without a temporary copy");
         }
         if let BackupFormat::Sql(tables) = format {
-            let missing = sql::missing_table(
+            let missing = wallaby_sql::missing_table(
                 source.file.path(),
                 source.image(),
                 tables,
@@ -94,7 +94,7 @@ impl Source {
         let path = self.file.path();
         let written = match (format, &self.snapshot) {
             (BackupFormat::Sql(tables), _) => {
-                sql::dump(path, self.image(), tables, &self.extensions, out)
+                wallaby_sql::dump(path, self.image(), tables, &self.extensions, out)
                     .map_err(io::Error::other)
             }
             (_, Some(image)) => image.each_run(|run, _| out.write_all(run)),
@@ -165,7 +165,8 @@ impl Source {
         file.create().map_err(failed)?;
         let from = self.file.path();
         let into = file.path();
-        sql::compact(from, into, page_bytes, &self.extensions, VACUUM_TIMEOUT).map_err(failed)?;
+        wallaby_sql::compact(from, into, page_bytes, &self.extensions, VACUUM_TIMEOUT)
+            .map_err(failed)?;
         self.bytes = std::fs::metadata(into).map_err(failed)?.len();
         self.file = file;
         Ok(self)

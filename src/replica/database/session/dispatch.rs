@@ -13,17 +13,17 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
 use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
-use runtime::active_requests;
-use runtime::auth::{Permission, SessionLevel};
-use runtime::client::cancel_token;
-use runtime::outcomes::{Attempt, RequestClass, first_fault};
-use runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use runtime::session::{TransactionHandle, TransactionId, TransactionState};
-use sql::{
+use wallaby_runtime::active_requests;
+use wallaby_runtime::auth::{Permission, SessionLevel};
+use wallaby_runtime::client::cancel_token;
+use wallaby_runtime::outcomes::{Attempt, RequestClass, first_fault};
+use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use wallaby_runtime::session::{TransactionHandle, TransactionId, TransactionState};
+use wallaby_sql::{
     ErrorCode, Execution, Locking, Plan, Program, Progress, RequestKind, Segment, StepError,
     StepOutcome, StepResult, Stop,
 };
-use store::transaction::lost;
+use wallaby_store::transaction::lost;
 
 /// The reply to a segment, with the handle of the connection that the session may now hold.
 pub(super) type Dispatched = Result<(SessionReply, Option<TransactionHandle>), RequestError>;

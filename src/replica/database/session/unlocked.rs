@@ -8,9 +8,9 @@
 //!                           +--------- COMMIT -----> batch, under the commit key
 //! ```
 //!
-//! Each arrow to the right [replays](sql::Replay) the history. Until the first write, a trial runs
-//! on a reader of this node. The commit key records a conflict as well as a commit, so all
-//! duplicates of a COMMIT have the same outcome.
+//! Each arrow to the right [replays](wallaby_sql::Replay) the history. Until the first write, a
+//! trial runs on a reader of this node. The commit key records a conflict as well as a commit, so
+//! all duplicates of a COMMIT have the same outcome.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,17 +26,19 @@ use crate::forwarding::messages::ReadPurpose;
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{ReplayRequest, SessionOperation, SessionReply};
 use crate::replica::Replica;
-use runtime::auth::SessionLevel;
-use runtime::counters::NodeCounter;
-use runtime::requests::RequestError;
-use runtime::session::{TransactionHandle, TransactionId, TransactionState, UnlockedTransaction};
-use runtime::{active_requests, message};
-use sql::{
+use wallaby_runtime::auth::SessionLevel;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::session::{
+    TransactionHandle, TransactionId, TransactionState, UnlockedTransaction,
+};
+use wallaby_runtime::{active_requests, message};
+use wallaby_sql::{
     Boundary, CommitTag, ErrorCode, Execution, Fallback, History, Locking, Plan, Progress,
     RandomSecret, Replay, ReplayMode, Segment, Step, StepAction, StepError, StepOutcome, Stop,
 };
-use store::transaction::{ended_earlier, expired};
-use wal::ClusterVersion;
+use wallaby_store::transaction::{ended_earlier, expired};
+use wallaby_wal::ClusterVersion;
 
 impl Runner {
     /// When the transaction that the first step begins is to take the write lock. Records the
@@ -360,7 +362,7 @@ fn record_conflict(replica: &Replica, step: Option<&Step>) -> StepError {
     let message = format!(
         "database is locked: the transaction was rolled back because another commit has changed \
          the result of `{:.200}`; run it again",
-        sql::normalize(sql)
+        wallaby_sql::normalize(sql)
     );
     StepError::new(ErrorCode::BUSY, message)
 }

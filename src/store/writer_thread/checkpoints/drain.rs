@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use sql::WalBlockers;
+use wallaby_sql::WalBlockers;
 
 /// The drains since the WAL could last restart.
 #[derive(Default)]

@@ -6,10 +6,10 @@ use super::super::CheckpointError;
 use super::super::recorder::Requester;
 use super::super::storage::Open;
 use super::{Checkpointer, Drain, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
-use pages::Wait;
-use runtime::status::CheckpointResult;
-use runtime::timers::Polling;
-use wal::Position;
+use wallaby_pages::Wait;
+use wallaby_runtime::status::CheckpointResult;
+use wallaby_runtime::timers::Polling;
+use wallaby_wal::Position;
 
 impl Checkpointer<'_> {
     /// How long to wait for a job before taking the next checkpoint step.

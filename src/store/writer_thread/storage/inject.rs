@@ -5,11 +5,11 @@ use crate::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches
 use crate::received_snapshot::{ReceivedSnapshot, install_in_place};
 use crate::spool::{Spool, remove_installed};
 use crate::watches::DurableCheckpoint;
-use pages::{Change, CorruptPage, Database, DiskTarget, disk_call};
-use raft_log::codec::encode_membership;
-use runtime::counters::NodeCounter;
-use runtime::error::Error;
-use wal::{Delta, Fence, PageNumber, Position};
+use wallaby_pages::{Change, CorruptPage, Database, DiskTarget, disk_call};
+use wallaby_raft_log::codec::encode_membership;
+use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::error::Error;
+use wallaby_wal::{Delta, Fence, PageNumber, Position};
 
 impl Storage<'_> {
     /// Injects an accepted delta, retrying after page repairs, and advances the applied state.
@@ -24,7 +24,7 @@ impl Storage<'_> {
                 open.writer.distrust_schema();
                 let before = first_hash(earlier, delta)?;
                 let mut injected = inject_delta(&mut open.database, delta, earlier);
-                while let Err(pages::Error::CorruptPage(first)) = injected {
+                while let Err(wallaby_pages::Error::CorruptPage(first)) = injected {
                     // The peers overwrite the base pages at their next checkpoint, so the corrupt
                     // ones are fetched together, instead of one after each sync.
                     let mut corrupt = corrupt_bases(&open.database, delta, earlier)?;
@@ -37,7 +37,7 @@ impl Storage<'_> {
                     injected = inject_delta(&mut open.database, delta, earlier);
                 }
                 // Only the in-memory page hashes may be wrong, so recompute them and retry.
-                if matches!(injected, Err(pages::Error::HashMismatch { .. }))
+                if matches!(injected, Err(wallaby_pages::Error::HashMismatch { .. }))
                     && open.database.hash() != before
                     && open.database.rehash(before)?
                 {
@@ -60,7 +60,7 @@ impl Storage<'_> {
             .full_pages()
             .next()
             .transpose()
-            .map_err(pages::Error::from)?
+            .map_err(wallaby_pages::Error::from)?
             .filter(|_| delta.len() == 1)
         else {
             let what = format!("the first data entry {position} is not a single page image");
@@ -72,12 +72,12 @@ impl Storage<'_> {
         let lock = self.take_lock()?;
         // The checkpoint record of the new database covers the entry's settings.
         self.settings.sync()?;
-        let create = || pages::create(&lock, &image, position, Some(position), &encoded);
+        let create = || wallaby_pages::create(&lock, &image, position, Some(position), &encoded);
         let hashes = disk_call(DiskTarget::Database, create)?;
         if hashes.sum() != delta.header().hash_after {
             let expected = delta.header().hash_after;
             let found = hashes.sum();
-            return Err(pages::Error::HashMismatch { expected, found }.into());
+            return Err(wallaby_pages::Error::HashMismatch { expected, found }.into());
         }
         let recorded = &self.watch_senders.recorded;
         recorded.send_replace(Some(DurableCheckpoint {
@@ -155,13 +155,13 @@ fn corrupt_bases(
     database: &Database,
     delta: &Delta,
     earlier: Option<&StagedChunks>,
-) -> Result<Vec<CorruptPage>, pages::Error> {
+) -> Result<Vec<CorruptPage>, wallaby_pages::Error> {
     let published = database.published()?;
     let mut image = vec![0; delta.header().page_size.len()];
     let mut corrupt = Vec::new();
     for page in base_pages(earlier, delta)? {
         match published.read(page, &mut image) {
-            Err(pages::Error::CorruptPage(corruption)) => corrupt.push(corruption),
+            Err(wallaby_pages::Error::CorruptPage(corruption)) => corrupt.push(corruption),
             read => read?,
         }
     }
@@ -172,14 +172,14 @@ fn inject_delta(
     database: &mut Database,
     delta: &Delta,
     earlier: Option<&StagedChunks>,
-) -> Result<(), pages::Error> {
+) -> Result<(), wallaby_pages::Error> {
     let header = delta.header();
     let hash_before = first_hash(earlier, delta)?;
     // Check the hash first: patches applied to the wrong state would fail or produce garbage.
     let expected = hash_before;
     let found = database.hash();
     if expected != found {
-        return Err(pages::Error::HashMismatch { expected, found });
+        return Err(wallaby_pages::Error::HashMismatch { expected, found });
     }
     let published = has_patches(earlier, delta).then(|| database.published());
     let published = published.transpose()?;

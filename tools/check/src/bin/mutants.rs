@@ -20,7 +20,7 @@ use check::BoxError;
 use check::programs;
 use check::scratch::Scratch;
 use check::test::{Test, TestResult};
-use mutants::Bug;
+use wallaby_mutants::Bug;
 
 fn main() -> ExitCode {
     let (flags, names): (Vec<String>, Vec<String>) =

@@ -19,7 +19,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 use super::header::HEADER_BYTES;
 use super::{PageError, PageErrorKind, u16_at, u32_at, varint};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use wal::{PageNumber, PageSize};
+use wallaby_wal::{PageNumber, PageSize};
 
 /// A page cannot be read from its file.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Decoder for the first 100 bytes of a database (SQLite file format, "The Database Header").
 
-use sql::MAGIC;
-use wal::{PageCount, PageNumber, PageSize};
+use wallaby_sql::MAGIC;
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 use super::{HeaderError, u16_at, u32_at};
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 use super::{
     BtreeKind, BtreePage, Cell, Column, DatabaseError, DatabaseHeader, Encoding, Pages,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use wal::PageNumber;
+use wallaby_wal::PageNumber;
 
 use super::{BtreePage, Cell, Encoding, Pages, PayloadError, RecordError, u32_at, varint};
 

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use inspect::pages::{BtreePage, Column, Map, Pages, ReadError, Role, columns, map, whole_payload};
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use wal::{PageCount, PageNumber, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 /// The contents of a database file in memory.
 struct Bytes(Vec<u8>, PageSize);

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raft_log::StoredMembership;
-use replica::files::Manifest;
 use rusqlite::Connection;
 use serde_json::json;
-use wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
+use wallaby_raft_log::StoredMembership;
+use wallaby_replica::files::Manifest;
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 
 /// The samples directory, relative to the package root.
 pub(crate) const SAMPLES: &str = "tests/inspect/samples";
@@ -95,8 +95,8 @@ fn spool() -> Vec<u8> {
         index: 40,
     };
     let manifest = Manifest {
-        settings: wal::Settings::default(),
-        version_vector: wal::VersionVector::default(),
+        settings: wallaby_wal::Settings::default(),
+        version_vector: wallaby_wal::VersionVector::default(),
         applied,
         data: Some(applied),
         membership: StoredMembership::default(),

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use replica::{BackupFormat, BackupRequest, Database};
-use runtime::changes::{ChangeEvent, FeedError, FeedPosition, FeedStart, Gone};
-use sql::{Change, ResetReason};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use wal_tests::consumers::Mirror;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::Random;
+use wallaby_replica::{BackupFormat, BackupRequest, Database};
+use wallaby_runtime::changes::{ChangeEvent, FeedError, FeedPosition, FeedStart, Gone};
+use wallaby_sql::{Change, ResetReason};
 
 use super::fixture::feed_request;
 

@@ -8,12 +8,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use replica::Database;
-use runtime::requests::{LoadOptions, RequestError};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
+use wallaby_replica::Database;
+use wallaby_runtime::requests::{LoadOptions, RequestError};
 
 use super::consumer::Consumer;
 use super::fixture::{purge, set_capture, small_log};

@@ -1,12 +1,12 @@
 //! Shared setup and feed readers for the tests of change data capture.
 
-use host::HostConfig;
-use replica::ChangeFeed;
-use runtime::changes::{
+use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wallaby_host::HostConfig;
+use wallaby_replica::ChangeFeed;
+use wallaby_runtime::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
-use sql::{Change, Value};
-use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wallaby_sql::{Change, Value};
 
 use crate::in_flight::catch_up::purge_eagerly;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::changes::{FeedPosition, FeedStart, Gone, Retention};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_runtime::changes::{FeedPosition, FeedStart, Gone, Retention};
 
 use super::fixture::{
     assert_feed, commit, crash_all, drain, insert, large_insert, now, open, purge, read, read_from,

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use runtime::requests::SqlRequest;
-use runtime::session::Session;
-use sql::{RequestKind, RqliteProgram};
 use wal_tests::in_process::{Incarnation, SharedNode, current, session_request, step};
 use wal_tests::seed::Random;
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_runtime::session::Session;
+use wallaby_sql::{RequestKind, RqliteProgram};
 
 pub(super) const SCHEMA: [&str; 11] = [
     "PRAGMA foreign_keys = ON",

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::requests::SqlRequest;
-use sql::RequestKind;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, request};
 use wal_tests::links::{Path, Rule};
 use wal_tests::subprocess::simulated;
+use wallaby_host::HostConfig;
+use wallaby_runtime::requests::SqlRequest;
+use wallaby_sql::RequestKind;
 
 use crate::in_flight::fixture::{count, long_lease, others, three_nodes};
 

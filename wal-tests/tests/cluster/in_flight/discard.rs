@@ -3,13 +3,13 @@
 use std::ffi::{c_char, c_int};
 use std::time::Duration;
 
-use runtime::requests::{RequestError, SqlResponse};
 use rusqlite::auto_extension::{init_auto_extension, register_auto_extension};
 use rusqlite::ffi;
 use rusqlite::functions::FunctionFlags;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::{RequestError, SqlResponse};
 
 use crate::in_flight::fixture::{assert_unknown, count, long_lease, others, three_nodes};
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::requests::{Level, RequestError, SqlResponse};
-use sql::{StatementResult, Value};
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
+use wallaby_host::HostConfig;
+use wallaby_runtime::requests::{Level, RequestError, SqlResponse};
+use wallaby_sql::{StatementResult, Value};
 
 /// Sets an election timeout, and therefore a lease, long enough to execute a batch after the links
 /// are cut, even on a busy machine. A leader without a lease appends nothing.

@@ -1,10 +1,10 @@
 //! Other entries of the same term must not discard an in-flight proposal.
 
-use runtime::requests::Level;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::Level;
 
 use crate::in_flight::fixture::{count, no_elections, others, texts};
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use runtime::requests::{Level, RequestError, SqlResponse};
-use sql::StatementResult;
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::requests::{Level, RequestError, SqlResponse};
+use wallaby_sql::StatementResult;
 
 use crate::in_flight::fixture::{
     assert_unknown, long_lease, no_elections, others, read, texts, three_nodes,

@@ -3,10 +3,10 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use sql::ErrorCode;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
+use wallaby_sql::ErrorCode;
 
 use super::fixture::{
     Connection, READ, assert_rows, no_idle_timeout, others, start, wait_transactions,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use host::HostConfig;
-use runtime::session::Session;
-use sql::{ErrorCode, StepOutcome, Value};
 use tokio::task::JoinHandle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, session_request, step};
+use wallaby_host::HostConfig;
+use wallaby_runtime::session::Session;
+use wallaby_sql::{ErrorCode, StepOutcome, Value};
 
 pub(crate) use crate::in_flight::fixture::others;
 

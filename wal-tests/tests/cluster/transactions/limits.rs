@@ -3,10 +3,10 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use runtime::session::TransactionLimits;
-use sql::ErrorCode;
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
+use wallaby_runtime::session::TransactionLimits;
+use wallaby_sql::ErrorCode;
 
 use super::fixture::{
     Connection, READ, assert_rows, no_idle_timeout, others, start, wait_transactions,

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use host::HostConfig;
 use openraft::EntryPayload;
-use pages::CheckpointRecord;
-use raft_log::codec::decode_membership;
-use raft_log::{Membership, position_of};
-use replica::{Offline, recover_offline};
 use rusqlite::{Connection, OpenFlags};
-use wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
+use wallaby_host::HostConfig;
+use wallaby_pages::CheckpointRecord;
+use wallaby_raft_log::codec::decode_membership;
+use wallaby_raft_log::{Membership, position_of};
+use wallaby_replica::{Offline, recover_offline};
+use wallaby_wal::{DatabaseHash, Delta, DeltaError, PageHash, PageNumber, PageSize, Position};
 
 /// Bounds on the state that a node may recover at some point of a scenario.
 #[derive(Clone, Debug, Default)]

@@ -7,9 +7,9 @@
 use std::fs;
 use std::path::Path;
 
-use wal::DatabaseHash;
 use wal_tests::scratch;
 use wal_tests::torn_disk::DiskImage;
+use wallaby_wal::DatabaseHash;
 
 use crate::crash_points::oracle::Expectation;
 use crate::crash_points::scenario::NodeTrace;

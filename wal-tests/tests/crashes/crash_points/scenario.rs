@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use host::HostConfig;
 use rusqlite::Connection;
-use wal::DatabaseHash;
 use wal_tests::client::{Client, Outcome, Response};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases;
 use wal_tests::raw;
 use wal_tests::scratch;
 use wal_tests::trace::{self, Event};
+use wallaby_host::HostConfig;
+use wallaby_wal::DatabaseHash;
 
 use crate::crash_points::oracle::{Expectation, Hashes};
 
@@ -72,7 +72,7 @@ impl NodeTrace {
         let mut options = HostConfig::new(data_dir, nowhere.clone(), nowhere);
         options.node.name = Some(self.node.clone());
         if !self.prefix.is_empty() {
-            host::size_for_named(&mut options.database);
+            wallaby_host::size_for_named(&mut options.database);
         }
         options.database.log_segment_bytes = SEGMENT_BYTES;
         options.database.spool_bytes_max = 65_536;

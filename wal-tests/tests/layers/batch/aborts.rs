@@ -4,7 +4,7 @@ use super::fixture::relaxed_options;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sql::{Limits, RequestKind, RqliteProgram, StatementResult, WriterOptions};
+use wallaby_sql::{Limits, RequestKind, RqliteProgram, StatementResult, WriterOptions};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, programs, results, statement, transaction,

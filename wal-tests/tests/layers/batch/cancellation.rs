@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{CancelToken, RequestKind, RqliteProgram};
+use wallaby_sql::{CancelToken, RequestKind, RqliteProgram};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, members, programs, results, statement, transaction, written,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use sql::{Limits, RqliteProgram, StatementResult, WriterOptions};
+use wallaby_sql::{Limits, RqliteProgram, StatementResult, WriterOptions};
 
 use super::fixture::{Fixture, execute, failed, relaxed_options, results, transaction, written};
 
@@ -232,7 +232,7 @@ fn work_without_effect_changes_no_plan_or_result_of_others() {
         INSERT INTO f VALUES ('x', 'y'), ('y', 'x x')";
     let ranked = "SELECT rowid FROM f('x') ORDER BY rank";
     let observe = RqliteProgram {
-        kind: sql::RequestKind::Unified,
+        kind: wallaby_sql::RequestKind::Unified,
         ..execute(&[
             "EXPLAIN QUERY PLAN SELECT * FROM t WHERE a = 1 AND b = 1",
             "EXPLAIN QUERY PLAN SELECT * FROM small",
@@ -281,9 +281,9 @@ fn statements_after_a_vacuum_get_their_own_parameters() {
     let mut request = execute(&[
         "INSERT INTO t VALUES (:a), (?); VACUUM; INSERT INTO t VALUES (?), (:a); nonsense",
     ]);
-    let parameter = |(name, number): (Option<&str>, i64)| sql::Parameter {
+    let parameter = |(name, number): (Option<&str>, i64)| wallaby_sql::Parameter {
         name: name.map(str::to_owned),
-        value: sql::Value::Integer(number),
+        value: wallaby_sql::Value::Integer(number),
     };
     request.statements[0].parameters = [(Some("a"), 1), (None, 2), (None, 3)].map(parameter).into();
     let replies = fixture.run(&[request]);

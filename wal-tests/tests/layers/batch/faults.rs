@@ -7,12 +7,12 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
-use sql::{
+use wal_tests::replies::{failed, results};
+use wal_tests::scratch;
+use wallaby_sql::{
     ErrorCode, Program, Reply, RequestKind, SqlCommit, Statement, StatementResult, StepError,
     Writer,
 };
-use wal_tests::replies::{failed, results};
-use wal_tests::scratch;
 
 thread_local! {
     /// Number of WAL syncs that still succeed. A negative value means all of them.

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{
+pub(crate) use wal_tests::replies::{failed, results};
+use wal_tests::scratch;
+use wallaby_sql::{
     Program, Reply, RequestKind, Rows, RqliteProgram, SqlCommit, Statement, StatementResult, Value,
     Writer, WriterOptions,
 };
-pub(crate) use wal_tests::replies::{failed, results};
-use wal_tests::scratch;
 
 /// A writer on a temporary database. Field order matters: the writer's statements must be dropped
 /// before the connection.
@@ -180,8 +180,8 @@ pub(crate) fn programs(batch: &[RqliteProgram]) -> Vec<Program> {
 /// Pairs writes with tokens. Those beyond the last token cannot be cancelled.
 pub(crate) fn members<'a>(
     writes: &'a [Program],
-    cancel_tokens: &'a [sql::CancelToken],
-) -> Vec<sql::Member<'a>> {
-    let member = |(number, write)| sql::Member::new(write, cancel_tokens.get(number));
+    cancel_tokens: &'a [wallaby_sql::CancelToken],
+) -> Vec<wallaby_sql::Member<'a>> {
+    let member = |(number, write)| wallaby_sql::Member::new(write, cancel_tokens.get(number));
     writes.iter().enumerate().map(member).collect()
 }

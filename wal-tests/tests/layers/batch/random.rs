@@ -5,12 +5,12 @@
 use super::fixture::{execute, programs, relaxed_options};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
-use sql::{
-    RequestKind, RqliteProgram, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
-};
 use wal_tests::replies::{failed, without_code};
 use wal_tests::scratch;
 use wal_tests::seed::Random;
+use wallaby_sql::{
+    RequestKind, RqliteProgram, SqlCommit, Statement, StatementResult, Value, Writer, WriterOptions,
+};
 
 const SCHEMA: &str = "
     CREATE TABLE t (id INTEGER PRIMARY KEY, u INTEGER UNIQUE, v TEXT CHECK (v <> 'bad'));
@@ -483,7 +483,7 @@ impl Oracle {
             }
             result = Some(if wants_rows {
                 let columns = statement.column_names().map(str::to_owned).collect();
-                StatementResult::Rows(sql::Rows {
+                StatementResult::Rows(wallaby_sql::Rows {
                     columns,
                     types: Vec::new(),
                     declared: Vec::new(),

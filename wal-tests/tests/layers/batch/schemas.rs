@@ -1,7 +1,7 @@
 //! Only real shadow tables are read-only, and no request leaves a schema that cannot be loaded.
 
 use rusqlite::Connection;
-use sql::{Reply, StatementResult};
+use wallaby_sql::{Reply, StatementResult};
 
 use super::fixture::{Fixture, execute, results, transaction};
 
@@ -227,9 +227,9 @@ fn what_the_previous_release_cannot_use_awaits_finalization() {
     let mut fixture = Fixture::plain("CREATE TABLE t(a)");
     let view = format!("CREATE VIEW v AS SELECT json_array({}1)", "1, ".repeat(127));
     for sql in [&view, "PRAGMA secure_delete=ON"] {
-        pages::Tenant::current().set_awaits_finalization(true);
+        wallaby_pages::Tenant::current().set_awaits_finalization(true);
         fails(&mut fixture, sql, "needs a finalized upgrade");
-        pages::Tenant::current().set_awaits_finalization(false);
+        wallaby_pages::Tenant::current().set_awaits_finalization(false);
         succeeds(&mut fixture, sql);
     }
 }
@@ -280,7 +280,7 @@ fn like_pragma_works_beside_an_r_tree() {
 #[test]
 fn cascades_and_triggers_nest_as_deeply_as_in_sqlite() {
     // The writer's thread has this stack, on which SQLite compiles a chain of triggers.
-    let thread = std::thread::Builder::new().stack_size(sql::STACK_BYTES);
+    let thread = std::thread::Builder::new().stack_size(wallaby_sql::STACK_BYTES);
     let nest = || {
         let mut schema = "CREATE TABLE chain(id INTEGER PRIMARY KEY, \
             previous REFERENCES chain ON DELETE CASCADE); CREATE INDEX i ON chain(previous);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use sql::{
+use wallaby_sql::{
     ErrorCode, Parameter, Reply, RequestKind, Rows, RqliteProgram, Statement, StatementResult,
     StepError, Value,
 };
@@ -91,7 +91,7 @@ fn returning_is_detected_regardless_of_formatting() {
         columns: vec!["id".to_owned(), "desc".to_owned()],
         types: vec!["integer".to_owned(), "text".to_owned()],
         declared: vec![true, true],
-        values: sql::PackedRows::from_iter([vec![Value::Integer(1), text("a")]]),
+        values: wallaby_sql::PackedRows::from_iter([vec![Value::Integer(1), text("a")]]),
     });
     assert_eq!(
         fixture.one("INSERT INTO foo(\"desc\") VALUES ('a') RETURNING\nid, \"desc\""),
@@ -104,7 +104,7 @@ fn returning_is_detected_regardless_of_formatting() {
             columns: vec!["desc".to_owned()],
             types: vec!["text".to_owned()],
             declared: vec![true],
-            values: sql::PackedRows::default(),
+            values: wallaby_sql::PackedRows::default(),
         })
     );
     assert_eq!(

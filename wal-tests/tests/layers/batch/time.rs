@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use rusqlite::functions::FunctionFlags;
-use sql::{CancelToken, RqliteProgram};
+use wallaby_sql::{CancelToken, RqliteProgram};
 
 use crate::batch::fixture::{FOO, Fixture, execute, members, programs, results, written};
 

@@ -1,7 +1,7 @@
 //! Explicit client transactions, which may span the SQL texts of one request but never several
 //! requests.
 
-use sql::{Reply, RqliteProgram, StatementResult, Value};
+use wallaby_sql::{Reply, RqliteProgram, StatementResult, Value};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,

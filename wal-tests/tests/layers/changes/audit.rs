@@ -4,7 +4,7 @@
 //! be skipped by their RAISE. The audit table is rolled back together with the rows it describes.
 
 use rusqlite::Connection;
-use sql::Value;
+use wallaby_sql::Value;
 
 use super::mirror::{Table, query, row_image, row_text, rows, text};
 

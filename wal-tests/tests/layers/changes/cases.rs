@@ -4,10 +4,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use rusqlite::Connection;
-use sql::{
+use wal_tests::scratch;
+use wallaby_sql::{
     CancelToken, CaptureLimits, Extensions, Import, Script, SessionState, StatementResult, Tables,
 };
-use wal_tests::scratch;
 
 use super::fixture::{Commit, Fixture, request, segment};
 use super::mirror::{change_text, query};
@@ -160,7 +160,7 @@ fn load(fixture: &mut Fixture, command: &str, sql: &str) -> Vec<Commit> {
     let (_, commits) = fixture.run(|leader| {
         let (writer, database) = (&mut leader.writer, &mut leader.database);
         let Some(import) = &import else {
-            return sql::BatchResult {
+            return wallaby_sql::BatchResult {
                 replies: Vec::new(),
                 sql_commit: wal_tests::test_database::load(database, writer, &path),
             };

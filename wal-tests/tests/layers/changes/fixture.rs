@@ -3,16 +3,18 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pages::{AutoVacuum, Captured, CommitDecision, Database, DatabaseOptions, Gate, StartLock};
 use rusqlite::Connection;
-use sql::{
+use wal_tests::scratch;
+use wal_tests::test_database::{position, reader};
+use wallaby_pages::{
+    AutoVacuum, Captured, CommitDecision, Database, DatabaseOptions, Gate, StartLock,
+};
+use wallaby_sql::{
     BatchResult, CancelToken, Capture, CaptureLimits, Change, ChangeDecoder, Condition, Program,
     Progress, RequestKind, RowSpool, RqliteProgram, Segment, SessionState, SqlCommit, Statement,
     StatementResult, Step, StepAction, StepOutcome, Stop, Writer, WriterOptions,
 };
-use wal::PageSize;
-use wal_tests::scratch;
-use wal_tests::test_database::{position, reader};
+use wallaby_wal::PageSize;
 
 use super::mirror::{Mirror, assert_same_contents};
 
@@ -59,8 +61,9 @@ impl Leader {
         let directory = scratch::in_memory();
         let lock = StartLock::acquire(directory.path(), Duration::ZERO).unwrap();
         let path = lock.path().to_owned();
-        let page = pages::genesis_page(PageSize::DEFAULT, AutoVacuum::None);
-        let hashes = pages::create(&lock, &page, position(1), Some(position(1)), b"").unwrap();
+        let page = wallaby_pages::genesis_page(PageSize::DEFAULT, AutoVacuum::None);
+        let hashes =
+            wallaby_pages::create(&lock, &page, position(1), Some(position(1)), b"").unwrap();
         let capture = Arc::new(Capture::new(directory.path().to_owned(), limits));
         let gate = Arc::default();
         let row_gate = Box::new(RowGate(Arc::clone(&capture), Arc::clone(&gate)));

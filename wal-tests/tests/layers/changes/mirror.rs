@@ -7,7 +7,7 @@ use rusqlite::backup::Backup;
 use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Statement};
-use sql::{Change, RowImage, TableLayout, Value};
+use wallaby_sql::{Change, RowImage, TableLayout, Value};
 
 /// A table of the main schema, as SQLite's pragmas describe it.
 pub(super) struct Table {

@@ -5,8 +5,8 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use sql::{CaptureLimits, Change, Program, Reply, SessionState, SqlCommit};
 use wal_tests::seed::seed;
+use wallaby_sql::{CaptureLimits, Change, Program, Reply, SessionState, SqlCommit};
 
 use super::audit::{Audited, Transaction};
 use super::fixture::{Commit, Fixture, request, segment};

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use wal::{
+use wal_tests::seed::{Random, seed};
+use wallaby_wal::{
     Chunk, ClusterId, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter, Encoding,
     PageCount, PageHash, PageNumber, Stored, VarintError, Violation, patch::PAGES_MAX,
 };
-use wal_tests::seed::{Random, seed};
 
 use super::delta::{
     Pages, decode_all, golden, golden_raw, golden_zstd, old, owned, random_delta,

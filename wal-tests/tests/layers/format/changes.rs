@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use sql::{
+use wallaby_sql::{
     Change, ChangeDecoder, MalformedChanges, ObjectKind, ResetReason, RowImage, TableLayout, Value,
 };
 

@@ -5,11 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use bytes::Bytes;
-use wal::{
+use wal_tests::seed::{Random, seed};
+use wallaby_wal::{
     Chunk, ClusterId, CommitTime, DatabaseHash, Delta, DeltaError, DeltaHeader, DeltaWriter,
     Encoding, PageCount, PageNumber, Position, Violation,
 };
-use wal_tests::seed::{Random, seed};
 
 use super::{page_sizes, size};
 

@@ -1,6 +1,6 @@
 //! The database hash must distinguish states that a sum of checksums would confuse.
 
-use wal::{DatabaseHash, PageHash, PageNumber};
+use wallaby_wal::{DatabaseHash, PageHash, PageNumber};
 
 fn page(number: u32) -> PageNumber {
     PageNumber::new(number).unwrap()

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use rusqlite::Connection;
-use wal::patch::{self, PAGES_MAX, PatchError};
-use wal::{PageNumber, PageSize, Transactions, VarintError};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
+use wallaby_wal::patch::{self, PAGES_MAX, PatchError};
+use wallaby_wal::{PageNumber, PageSize, Transactions, VarintError};
 
 /// Encodes and applies a patch, and returns its size in bytes.
 fn round_trip(pages: &[(Vec<u8>, Vec<u8>)]) -> usize {

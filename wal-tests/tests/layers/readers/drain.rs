@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use sql::{
+use wallaby_sql::{
     CancelToken, Condition, HeldReader, ReadResult, Segment, SessionState, Statement, Step,
     StepAction, WalBlockers,
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rusqlite::Connection;
-use sql::{CancelToken, Value};
+use wallaby_sql::{CancelToken, Value};
 
 use super::{counting, fixture, query_with_integer, single};
 

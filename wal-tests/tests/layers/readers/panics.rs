@@ -8,17 +8,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use pages::{
+use wal_tests::scratch;
+use wal_tests::test_database::{TestDatabase, TestGate};
+use wallaby_pages::{
     AutoVacuum, Checkpoint, Database, DatabaseOptions, Error, PageCheck, StartLock,
     resume_callback_panic,
 };
-use sql::{
+use wallaby_sql::{
     CancelToken, Extensions, Limits, Program, ReaderThreads, Readers, ReadersOptions, RequestKind,
     Value, Writer, WriterOptions,
 };
-use wal::PageSize;
-use wal_tests::scratch;
-use wal_tests::test_database::{TestDatabase, TestGate};
+use wallaby_wal::PageSize;
 
 use super::{fixture_on, query, single};
 

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::sync::{Arc, RwLock, mpsc};
 use std::time::Duration;
 
-use sql::{CancelToken, QueueFull, ReaderThreads, Value};
+use wallaby_sql::{CancelToken, QueueFull, ReaderThreads, Value};
 
 use super::slow::{submit_endless, wait_started};
 use super::{Fixture, counting, fixture_on, query, single};

@@ -3,8 +3,8 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use sql::{CancelToken, QueueFull, Reply, Value};
 use wal_tests::replies::without_code;
+use wallaby_sql::{CancelToken, QueueFull, Reply, Value};
 
 use super::{ENDLESS, Fixture, counting, failed, fixture, query, single};
 

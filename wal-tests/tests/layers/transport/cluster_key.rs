@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use transport::{ClusterKey, Security, TransportError};
 use wal_tests::scratch;
+use wallaby_transport::{ClusterKey, Security, TransportError};
 
 #[test]
 fn key_text_round_trips_and_rejects_changes() {

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use transport::{FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError, VersionRange};
+use wallaby_transport::{
+    FRAME_BYTES_MAX, PeerIdentity, Priority, Security, TransportError, VersionRange,
+};
 
 use crate::transport::probe::{
     ABORT_STREAM, ALICE, BOB, CLUSTER, ECHO, ECHO_STREAM, HANG, TIMEOUT, UNREAD_STREAM, echo, key,

@@ -1,12 +1,12 @@
 //! Wire formats of frames and the hello handshake: golden bytes and corruption.
 
 use bytes::Bytes;
-use transport::{
+use wal_tests::seed::{Random, seed};
+use wallaby_transport::{
     Decoder, FRAME_HEADER_BYTES, Frame, Header, Hello, HelloReply, HelloVerdict, Priority,
     Progress, Role, TransportError, VersionRange, encode_header,
 };
-use wal::ClusterId;
-use wal_tests::seed::{Random, seed};
+use wallaby_wal::ClusterId;
 
 fn frame_bytes(role: Role, kind: u8, priority: Priority, payload: &[u8], number: u64) -> Vec<u8> {
     let header = Header {
@@ -187,7 +187,7 @@ fn hello_and_reply_match_golden_bytes() {
         cluster: Some(ClusterId(0x0102)),
         node: 3,
         expected: Some(4),
-        role: transport::DialerRole::Leader,
+        role: wallaby_transport::DialerRole::Leader,
     };
     let mut golden = b"\x89wallby\n".to_vec();
     golden.extend_from_slice(&[4, 0, 0, 0]); // version
@@ -219,7 +219,7 @@ fn malformed_hello_is_detected() {
         cluster: None,
         node: u64::MAX,
         expected: None,
-        role: transport::DialerRole::Other,
+        role: wallaby_transport::DialerRole::Other,
     };
     let reply = HelloReply {
         versions: versions(),
@@ -262,8 +262,8 @@ fn malformed_hello_is_detected() {
 
 #[test]
 fn stream_header_matches_golden_bytes() {
-    let header = transport::StreamHeader {
-        database: transport::GroupId(0x0102),
+    let header = wallaby_transport::StreamHeader {
+        database: wallaby_transport::GroupId(0x0102),
         from: 3,
         to: Some(4),
     };
@@ -272,9 +272,12 @@ fn stream_header_matches_golden_bytes() {
     assert_eq!(header.encode(), golden);
     let mut payload = Bytes::from([&golden[..], b"body"].concat());
     for length in 0..golden.len() {
-        assert!(transport::StreamHeader::take(&mut payload.slice(..length)).is_err());
+        assert!(wallaby_transport::StreamHeader::take(&mut payload.slice(..length)).is_err());
     }
-    assert_eq!(transport::StreamHeader::take(&mut payload), Ok(header));
+    assert_eq!(
+        wallaby_transport::StreamHeader::take(&mut payload),
+        Ok(header)
+    );
     assert_eq!(payload, "body");
 }
 
@@ -287,7 +290,7 @@ fn hello_validates_certificate_cluster_and_node() {
         cluster: ours,
         node: alice,
         expected: Some(bob),
-        role: transport::DialerRole::Voter,
+        role: wallaby_transport::DialerRole::Voter,
     };
     let validate = |certified, node, cluster| {
         let validated = hello.validate(certified, node, cluster, versions());

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use transport::{
+use wallaby_transport::{
     Endpoint, EndpointOptions, GroupId, Peer, Priority, ProtocolVersion, Security, StreamHeader,
     StreamRejection, TransportError, VersionRange,
 };
@@ -144,7 +144,7 @@ async fn cluster_version_ends_the_connections_of_an_older_release() {
         let peer = alice.peer(&bob.local_addr().to_string(), Some(BOB));
         echo(&peer, b"before").await.unwrap();
         let finalized = if dialing == new { &alice } else { &bob };
-        finalized.set_cluster_version(wal::ClusterVersion::V0_5);
+        finalized.set_cluster_version(wallaby_wal::ClusterVersion::V0_5);
         for attempt in [b"on the connection", b"on a new one, too"] {
             assert_eq!(echo(&peer, attempt).await.is_ok(), dialing == accepting);
         }

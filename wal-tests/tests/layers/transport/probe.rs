@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
-use transport::{
+use wallaby_transport::{
     BoxFuture, ClusterKey, Endpoint, EndpointOptions, FrameReader, FrameWriter, Handler, Peer,
     PeerIdentity, PeerReplica, Priority, Security, TransportError,
 };
-use wal::ClusterId;
+use wallaby_wal::ClusterId;
 
 pub(crate) const ALICE: u64 = 0xa11ce;
 pub(crate) const BOB: u64 = 0xb0b;
@@ -32,7 +32,7 @@ pub(crate) fn options(node: u64, security: Security) -> EndpointOptions {
         security,
         node,
         cluster: Some(CLUSTER),
-        versions: transport::VersionRange::SUPPORTED,
+        versions: wallaby_transport::VersionRange::SUPPORTED,
         keep_alive: Duration::from_millis(200),
         idle_timeout: Duration::from_secs(20),
         connect_timeout: Duration::from_secs(20),

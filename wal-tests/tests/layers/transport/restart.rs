@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use transport::{Endpoint, EndpointOptions, Priority, Security, TransportError};
 use wal_tests::links::{Links, Rule};
+use wallaby_transport::{Endpoint, EndpointOptions, Priority, Security, TransportError};
 
 use crate::transport::probe::{
     ALICE, BOB, ECHO, ECHO_STREAM, HANG, Observed, Probe, TIMEOUT, echo, key, options, serving,

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use archive::timestamp;
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::{process, scratch};
+use wallaby_archive::timestamp;
 
 use super::{Feed, TABLE, capturing, ids, position, read, rejection, set_capture};
 use super::{response, wait_status, write};

@@ -7,14 +7,16 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use pages::{AutoVacuum, Checkpoint, CheckpointRecord, DatabaseOptions, Error, RecordDraft};
 use rusqlite::Connection;
 use rusqlite::types::Value;
-use wal::{Delta, PageSize};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::sql_workload::{Step, Workload};
 use wal_tests::test_database::{TestDatabase, position, reader, redo};
+use wallaby_pages::{
+    AutoVacuum, Checkpoint, CheckpointRecord, DatabaseOptions, Error, RecordDraft,
+};
+use wallaby_wal::{Delta, PageSize};
 
 const STEPS: usize = 60;
 const SEEDS: u64 = 4;

@@ -3,11 +3,11 @@
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 
-use pages::{AutoVacuum, Checkpoint, Database, DatabaseOptions, PageLocation};
-use wal::PageSize;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
 use wal_tests::test_database::TestDatabase;
+use wallaby_pages::{AutoVacuum, Checkpoint, Database, DatabaseOptions, PageLocation};
+use wallaby_wal::PageSize;
 
 const FRAME_BYTES: u64 = 24 + 4096;
 const CHUNK_FRAMES: u32 = 32;

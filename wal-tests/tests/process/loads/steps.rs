@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use archive::{Catalog, Store, Target};
 use serde_json::json;
 use wal_tests::client::Snapshot;
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -12,6 +11,7 @@ use wal_tests::mount::Mount;
 use wal_tests::process::run;
 use wal_tests::stalling_disk::{Calls, Stall};
 use wal_tests::{databases, marked, scratch};
+use wallaby_archive::{Catalog, Store, Target};
 
 use super::{Node, assert_contains, client, sqlite3};
 
@@ -113,10 +113,11 @@ fn assert_archive_has_only(
 ) {
     let restore = |index| {
         let catalog = Catalog::load(&Store::open(url)?)?;
-        let restored = archive::restore(&catalog, None, Target::Index(index), file, &mut |_| {})?;
+        let restored =
+            wallaby_archive::restore(&catalog, None, Target::Index(index), file, &mut |_| {})?;
         let bytes = fs::read(file).unwrap();
         fs::remove_file(file).unwrap();
-        Ok::<_, archive::Error>((restored.hash.to_string(), bytes))
+        Ok::<_, wallaby_archive::Error>((restored.hash.to_string(), bytes))
     };
     let newest = cluster.wait("the archive", |_| {
         restore(new.data_index).map_err(|error| error.to_string())

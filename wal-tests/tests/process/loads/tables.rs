@@ -70,7 +70,7 @@ fn restore_brings_back_a_dropped_table() {
         ])
     });
     let file = dir.path().join("restored.db");
-    let now = archive::timestamp::text(archive::timestamp::now());
+    let now = wallaby_archive::timestamp::text(wallaby_archive::timestamp::now());
     node.execute("DROP TABLE t");
     let from_archive = ["restore", &url, "--at", &now, "--tables", "t"];
     node.command(&from_archive).unwrap();

@@ -71,7 +71,8 @@ fn mounted_file_is_a_source_for_a_load_while_a_program_commits() {
     };
     fixture.write(FILL);
     for (commits, mount) in (0..).zip([fixture.mount(), fixture.mount_directory()]) {
-        let mut source = archive::SourceFile::open(&mount.dir().join("mnt/default.db")).unwrap();
+        let mut source =
+            wallaby_archive::SourceFile::open(&mount.dir().join("mnt/default.db")).unwrap();
         assert_eq!(shell(&mount).run(COMMIT), "");
         let mut copy = File::create(mount.dir().join("copy.db")).unwrap();
         std::io::copy(&mut source, &mut copy).unwrap();

@@ -4,14 +4,14 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use mount_protocol::{
-    Decoder, LeaderMessage, LockEvent, MountId, MountMessage, PAGES_BYTES_MAX, PATH, Page,
-    Submission, VERSION, frame,
-};
-use wal::{DatabaseHash, PageHash, PageSize};
 use wal_tests::client::Snapshot;
 use wal_tests::raw_socket;
 use wal_tests::test_database::changed_pages;
+use wallaby_mount_protocol::{
+    Decoder, LeaderMessage, LockEvent, MountId, MountMessage, PAGES_BYTES_MAX, PATH, Page,
+    Submission, VERSION, frame,
+};
+use wallaby_wal::{DatabaseHash, PageHash, PageSize};
 
 pub(crate) struct RawMount {
     stream: BufReader<TcpStream>,
@@ -82,7 +82,9 @@ impl RawMount {
                 }
                 LeaderMessage::Committed(_) => return Ok(None),
                 LeaderMessage::Rejected(reason) => return Ok(Some(reason)),
-                _ => self.send(&MountMessage::Heartbeat(mount_protocol::Activity::Busy))?,
+                _ => self.send(&MountMessage::Heartbeat(
+                    wallaby_mount_protocol::Activity::Busy,
+                ))?,
             }
         }
     }

@@ -99,7 +99,11 @@ pub(super) fn wait_catalog(
     marker: &str,
 ) {
     create(cluster.address(0), marker);
-    let url = format!("{}/databases/{}", archive.url, host::DatabaseId::CATALOG);
+    let url = format!(
+        "{}/databases/{}",
+        archive.url,
+        wallaby_host::DatabaseId::CATALOG
+    );
     let file = archive.path("catalog.db");
     cluster.wait("the catalog to be archived", |_| {
         drop(fs::remove_file(&file));
@@ -170,7 +174,10 @@ fn database_that_the_archived_catalog_lacks_is_restored() {
     let mut cluster = archive.start(1, &[]);
     create_archived(&archive, &mut cluster, "early", 1);
     wait_catalog(&archive, &mut cluster, &[], "marker");
-    let catalog = archive.path(&format!("archive/databases/{}", host::DatabaseId::CATALOG));
+    let catalog = archive.path(&format!(
+        "archive/databases/{}",
+        wallaby_host::DatabaseId::CATALOG
+    ));
     cluster.stop(0);
     copy(&catalog, &archive.path("stale"));
     start(&mut cluster);

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use archive::timestamp;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::client::Outcome;
@@ -12,6 +11,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::third_party::copy;
+use wallaby_archive::timestamp;
 
 pub(super) struct Archive {
     dir: scratch::Dir,

@@ -194,7 +194,7 @@ fn old_snapshots_are_noticed_by_a_node_that_was_just_upgraded() {
     // Release 0.4 saves the settings without a version vector.
     let path = cluster.data_dir(0).join("settings");
     let saved = std::fs::read(&path).unwrap();
-    let settings = wal::Settings::decode(&saved[4..saved.len() - 4]).unwrap();
+    let settings = wallaby_wal::Settings::decode(&saved[4..saved.len() - 4]).unwrap();
     let mut bytes = [&saved[..4], &settings.encode()].concat();
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     assert!(bytes.len() < saved.len());

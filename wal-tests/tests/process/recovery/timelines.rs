@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use archive::{Store, Tag, TagKind};
-use wal::ClusterId;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
+use wallaby_archive::{Store, Tag, TagKind};
+use wallaby_wal::ClusterId;
 
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, now, printed, rows, start, timeline, wait_healthy,
@@ -328,7 +328,7 @@ fn deliver(uploads: Vec<(PathBuf, Vec<u8>)>) {
 fn late_uploads_of_a_deposed_leader_do_not_split_a_new_timeline() {
     let archive = Archive::new();
     let key = archive.path("key");
-    archive::ArchiveKey::generate(&key).unwrap();
+    wallaby_archive::ArchiveKey::generate(&key).unwrap();
     let flags = ["--archive-key", key.to_str().unwrap()];
     let mut cluster = archive.prepare(3, &flags);
     let extend = |cluster: &mut ProcessCluster, row| {

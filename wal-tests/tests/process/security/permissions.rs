@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use runtime::auth::Permission;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wallaby_http::server::routes::{ROUTES, Route};
+use wallaby_runtime::auth::Permission;
 
 use crate::security::raw::{RawResponse, basic, send};
 use crate::security::users::{UsersFile, as_user, user};

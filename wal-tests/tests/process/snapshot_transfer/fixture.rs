@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use wal::ClusterId;
 use wal_tests::client::Client;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::tap::Tap;
+use wallaby_wal::ClusterId;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const PAGE_BYTES: u64 = 4096;

@@ -284,7 +284,7 @@ fn stream_that_would_lose_a_temporary_object_rejects_statements() {
     let mut cluster = start_with_row();
     for (hazard, error) in HAZARDS {
         let mut statements = vec![INSERT];
-        statements.extend(sql::split_statements(hazard));
+        statements.extend(wallaby_sql::split_statements(hazard));
         let mut stream = Connection::new(&cluster, 1);
         assert_eq!(stream.codes(&statements), vec![LOST; statements.len()]);
         assert_unusable(&cluster, stream);

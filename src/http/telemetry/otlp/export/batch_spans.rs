@@ -19,8 +19,8 @@ use opentelemetry_proto::tonic::trace::v1::span::{Link, SpanKind};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::values::{SAMPLED, attribute, number, unix_ns};
-use replica::{Stage, TracedStage};
-use transport::GroupId;
+use wallaby_replica::{Stage, TracedStage};
+use wallaby_transport::GroupId;
 
 /// The trace id of one batch.
 pub(super) struct BatchTrace(u128);

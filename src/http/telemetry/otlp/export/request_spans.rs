@@ -13,9 +13,9 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use runtime::bounded_queue::BoundedQueue;
-use sql::RequestKind;
-use transport::GroupId;
+use wallaby_runtime::bounded_queue::BoundedQueue;
+use wallaby_sql::RequestKind;
+use wallaby_transport::GroupId;
 
 /// Samples requests, and queues their spans for export.
 #[derive(Debug)]
