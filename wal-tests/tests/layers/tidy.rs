@@ -57,7 +57,7 @@ fn every_source_file_is_a_module() {
     assert!(
         sources
             .iter()
-            .any(|source| source.path == "src/wal/page.rs"),
+            .any(|source| source.path == "src/sqlite/wal/page.rs"),
         "source files not found"
     );
     assert_none(rules::reachable(sources));
@@ -114,7 +114,7 @@ fn licence_list_names_every_linked_crate() {
     let tree = check::programs::cargo(&arguments.split(' ').collect::<Vec<_>>()).output();
     let tree = String::from_utf8(tree.unwrap().stdout).unwrap();
     assert!(tree.contains("openraft v"), "cargo tree failed");
-    let list = text("src/http/console/assets/licences.txt");
+    let list = text("src/server/http/console/assets/licences.txt");
     // Crates with a path belong to this repository.
     let external = tree.lines().filter(|line| !line.contains(" (/"));
     let crates = external.map(|line| line.trim_end_matches(" (*)").replace(" v", " "));

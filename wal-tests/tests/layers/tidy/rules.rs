@@ -35,21 +35,21 @@ const CYCLE_MODULES_MAX: usize = 4;
 
 const FILES_WITH_UNSAFE: [&str; 16] = [
     "src/cli/allocator.rs",
-    "src/pages/ffi.rs",
-    "src/pages/temporary_file.rs",
-    "src/pages/vfs.rs",
-    "src/pages/workspace_file.rs",
-    "src/platform/linux/futex.rs",
-    "src/platform/linux/mounts.rs",
-    "src/platform/macos.rs",
-    "src/platform/process_group.rs",
-    "src/platform/range_lock.rs",
-    "src/platform/system_heap.rs",
-    "src/sql/raw.rs",
-    "src/sql/raw/callbacks.rs",
-    "src/sql/raw/capture.rs",
-    "src/sql/raw/full_text.rs",
-    "src/sql/raw/table_function.rs",
+    "src/sqlite/pages/ffi.rs",
+    "src/sqlite/pages/temporary_file.rs",
+    "src/sqlite/pages/vfs.rs",
+    "src/sqlite/pages/workspace_file.rs",
+    "src/support/platform/linux/futex.rs",
+    "src/support/platform/linux/mounts.rs",
+    "src/support/platform/macos.rs",
+    "src/support/platform/process_group.rs",
+    "src/support/platform/range_lock.rs",
+    "src/support/platform/system_heap.rs",
+    "src/sqlite/sql/raw.rs",
+    "src/sqlite/sql/raw/callbacks.rs",
+    "src/sqlite/sql/raw/capture.rs",
+    "src/sqlite/sql/raw/full_text.rs",
+    "src/sqlite/sql/raw/table_function.rs",
 ];
 
 /// The items of rustix that exist on Linux and macOS, and behave alike there. Compiling for macOS
@@ -240,7 +240,7 @@ pub(crate) fn portable(source: &Source) -> Vec<String> {
         found.extend(offsets.map(|(offset, _)| (source.line_at(offset), directory.to_owned())));
     }
     let finding =
-        |(line, what)| format!("not portable: {file}:{line}: move {what} to src/platform");
+        |(line, what)| format!("not portable: {file}:{line}: move {what} to src/support/platform");
     found.into_iter().map(finding).collect()
 }
 
@@ -319,7 +319,11 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
     });
     let in_node = ["parts", "replica", "slot", "database"]
         .iter()
-        .any(|layer| source.path.starts_with(&format!("src/replica/{layer}/")));
+        .any(|layer| {
+            source
+                .path
+                .starts_with(&format!("src/replication/replica/{layer}/"))
+        });
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings

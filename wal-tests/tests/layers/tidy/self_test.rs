@@ -27,11 +27,16 @@ fn detects_layer_violation_in_every_import_form() {
         "impl From<crate::slot::Error> for E {}",
     ];
     for bad in forms {
-        assert_detects(rules::layers, "src/replica/mounts/write.rs", bad, good);
+        assert_detects(
+            rules::layers,
+            "src/replication/replica/mounts/write.rs",
+            bad,
+            good,
+        );
     }
     assert_eq!(
-        rules::layers(&at("src/replica/attic.rs", "")),
-        ["layers: src/replica/attic.rs: attic is not a known layer"]
+        rules::layers(&at("src/replication/replica/attic.rs", "")),
+        ["layers: src/replication/replica/attic.rs: attic is not a known layer"]
     );
 }
 
@@ -41,7 +46,7 @@ fn detects_large_dependency_cycle() {
         let module = |number: usize| {
             let next = (number + 1) % count;
             at(
-                &format!("src/replica/m{number}.rs"),
+                &format!("src/replication/replica/m{number}.rs"),
                 &format!("use super::m{next}::Name;"),
             )
         };
@@ -58,10 +63,10 @@ fn detects_large_dependency_cycle() {
 fn detects_cycle_through_the_crate_root() {
     let exports = "pub use a::A; pub use b::B; pub use c::C; pub use d::D;";
     let modules =
-        ["a", "b", "c", "d"].map(|name| at(&format!("src/sql/{name}.rs"), "use crate::A;"));
+        ["a", "b", "c", "d"].map(|name| at(&format!("src/sqlite/sql/{name}.rs"), "use crate::A;"));
     let sources: Vec<_> = modules
         .into_iter()
-        .chain([at("src/sql/lib.rs", exports)])
+        .chain([at("src/sqlite/sql/lib.rs", exports)])
         .collect();
     assert_eq!(rules::cycles(&sources).len(), 1);
 }
@@ -75,7 +80,7 @@ fn detects_vague_owner() {
     ] {
         assert_detects(
             rules::vague_owners,
-            "src/sql/a.rs",
+            "src/sqlite/sql/a.rs",
             bad,
             "struct SharedNode;",
         );
@@ -86,7 +91,7 @@ fn detects_vague_owner() {
 fn detects_held_watch_borrow() {
     assert_detects(
         rules::watches,
-        "src/replica/database/write.rs",
+        "src/replication/replica/database/write.rs",
         "let seen = self.watch.borrow();",
         "let seen = *self.watch.borrow();\nlet other = self.watch.borrow().clone();",
     );
@@ -103,9 +108,9 @@ fn detects_system_dependent_code_outside_the_platform_crate() {
         "fn f() { read(\"/proc/self/stat\"); }",
         "#[cfg(target_os = \"linux\")] fn f() {}",
     ] {
-        assert_detects(rules::portable, "src/pages/shim.rs", bad, good);
+        assert_detects(rules::portable, "src/sqlite/pages/shim.rs", bad, good);
         assert_detects(rules::portable, "tools/inspect/src/image.rs", bad, good);
-        assert!(rules::portable(&at("src/platform/linux.rs", bad)).is_empty());
+        assert!(rules::portable(&at("src/support/platform/linux.rs", bad)).is_empty());
     }
 }
 
@@ -117,7 +122,7 @@ fn detects_io_in_wal_crate() {
         "use std::{fmt, time::Instant};",
         "std::net::lookup()",
     ] {
-        assert_detects(rules::wal_is_pure, "src/wal/page.rs", bad, good);
+        assert_detects(rules::wal_is_pure, "src/sqlite/wal/page.rs", bad, good);
     }
 }
 
@@ -150,7 +155,12 @@ fn detects_forbidden_constructs() {
         "unsafe { g() }",
         unfinished,
     ] {
-        assert_detects(rules::forbidden_constructs, "src/replica/lib.rs", bad, good);
+        assert_detects(
+            rules::forbidden_constructs,
+            "src/replication/replica/lib.rs",
+            bad,
+            good,
+        );
     }
     assert_detects(
         rules::forbidden_constructs,
@@ -160,7 +170,7 @@ fn detects_forbidden_constructs() {
     );
     assert_detects(
         rules::forbidden_constructs,
-        "src/pages/vfs.rs",
+        "src/sqlite/pages/vfs.rs",
         "x.unwrap()",
         "unsafe { g() }",
     );
@@ -192,16 +202,16 @@ fn detects_undeclared_file() {
         at("src/lib.rs", "pub use wal;\n// mod lost;"),
         at("src/main.rs", "mod cli;"),
         at("src/cli.rs", ""),
-        at("src/wal/lib.rs", "mod page; mod tests { }"),
-        at("src/wal/page.rs", "mod inner;"),
-        at("src/wal/page/inner.rs", ""),
-        at("src/wal/lost.rs", ""),
+        at("src/sqlite/wal/lib.rs", "mod page; mod tests { }"),
+        at("src/sqlite/wal/page.rs", "mod inner;"),
+        at("src/sqlite/wal/page/inner.rs", ""),
+        at("src/sqlite/wal/lost.rs", ""),
         at("wal-tests/src/other.rs", ""),
     ];
     let found = rules::reachable(&sources);
     assert_eq!(
         found,
-        ["undeclared file: src/wal/lost.rs: no module declares it"]
+        ["undeclared file: src/sqlite/wal/lost.rs: no module declares it"]
     );
 }
 

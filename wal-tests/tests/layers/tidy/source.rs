@@ -3,6 +3,9 @@
 
 use std::collections::BTreeSet;
 
+/// The folders of `src` that hold the crates, lowest first.
+pub(crate) const FOLDERS: [&str; 5] = ["support", "sqlite", "replication", "server", "clients"];
+
 /// One Rust file.
 pub(crate) struct Source {
     /// Path relative to the repository root, separated by `/`.
@@ -24,25 +27,34 @@ impl Source {
         }
     }
 
-    /// `wal` for `src/wal/page.rs`, `main` for `src/main.rs`; `None` outside of `src`.
-    pub(crate) fn layer(&self) -> Option<&str> {
+    /// `wal/page.rs` for `src/sqlite/wal/page.rs`; `None` outside of `src`.
+    fn without_folder(&self) -> Option<&str> {
         let inside = self.path.strip_prefix("src/")?;
-        Some(inside.split('/').next()?.trim_end_matches(".rs"))
+        Some(match inside.split_once('/') {
+            Some((folder, rest)) if FOLDERS.contains(&folder) => rest,
+            _ => inside,
+        })
+    }
+
+    /// `wal` for `src/sqlite/wal/page.rs`, `main` for `src/main.rs`; `None` outside of `src`.
+    pub(crate) fn layer(&self) -> Option<&str> {
+        let first = self.without_folder()?.split('/').next()?;
+        Some(first.trim_end_matches(".rs"))
     }
 
     pub(crate) fn line_at(&self, offset: usize) -> usize {
         1 + self.line_ends.partition_point(|end| *end < offset)
     }
 
-    /// `wal::page` for `src/wal/page.rs`, `wal` for `src/wal/lib.rs`; `None` outside of `src`.
+    /// `wal::page` for `src/sqlite/wal/page.rs`, `wal` for its `lib.rs`; `None` outside of `src`.
     pub(crate) fn module(&self) -> Option<Vec<String>> {
-        let inside = self.path.strip_prefix("src/")?.strip_suffix(".rs")?;
+        let inside = self.without_folder()?.strip_suffix(".rs")?;
         let mut names: Vec<String> = inside.split('/').map(str::to_owned).collect();
         names.pop_if(|last| ["lib", "main"].contains(&last.as_str()));
         Some(names)
     }
 
-    /// Makes a path that starts with `crate`, `self` or `super` relative to `src`.
+    /// Makes a path that starts with `crate`, `self` or `super` start with the crate's directory.
     pub(crate) fn resolve(&self, path: &[String]) -> Vec<String> {
         let own = self.module().unwrap_or_default();
         // `cli` is a module of the root crate; every other directory is a crate.

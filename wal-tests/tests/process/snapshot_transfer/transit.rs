@@ -11,7 +11,7 @@ use wal_tests::tap::{Direction, FrameAction, InterceptedFrame, SNAPSHOT};
 
 use crate::snapshot_transfer::fixture::{Fixture, PAGE_BYTES, flip_bit};
 
-/// Frame tags, the first byte of a frame; see `src/consensus/peers/snapshot_frame.rs`.
+/// Frame tags, the first byte of a frame; see `src/replication/consensus/peers/snapshot_frame.rs`.
 const READY: u8 = 1;
 const HASHES: u8 = 2;
 /// The result of the installation.

@@ -49,5 +49,8 @@ const FILES: [(&str, &str); 4] = [
     ("CHANGELOG.md", "CHANGELOG.md"),
     ("LICENSE-APACHE", "LICENSE-APACHE"),
     ("LICENSE-MIT", "LICENSE-MIT"),
-    ("src/http/console/assets/licences.txt", "LICENCES.txt"),
+    (
+        "src/server/http/console/assets/licences.txt",
+        "LICENCES.txt",
+    ),
 ];

@@ -79,7 +79,7 @@ const FILES: [(&str, &str, u32); 6] = [
         0o644,
     ),
     (
-        "src/http/console/assets/licences.txt",
+        "src/server/http/console/assets/licences.txt",
         "usr/share/doc/wallaby/copyright",
         0o644,
     ),

@@ -47,7 +47,7 @@ macro_rules! embed {
     ($name:literal) => {
         Page {
             name: $name,
-            text: include_str!(concat!("../../manual/", $name, ".md")),
+            text: include_str!(concat!("../../../manual/", $name, ".md")),
         }
     };
 }
