@@ -12,6 +12,15 @@ use std::sync::LazyLock;
 use source::Source;
 
 #[test]
+fn folders_use_only_lower_folders() {
+    let mut paths = files_with("Cargo.toml");
+    paths.retain(|path| path.starts_with("src/"));
+    assert!(paths.len() >= 4, "manifests not found");
+    let manifests = paths.into_iter().map(|path| (path.clone(), text(&path)));
+    assert_none(rules::folders(&manifests.collect::<Vec<_>>()));
+}
+
+#[test]
 fn layers_use_only_lower_layers() {
     assert_none(each(rules::layers));
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::source::Source;
+use super::source::{FOLDERS, Source};
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
@@ -86,6 +86,30 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
 
 const FILE_LINES_MAX: usize = 1000;
 const LINE_COLUMNS_MAX: usize = 100;
+
+/// Reports crates that are in no known folder, or that depend on a crate in a higher one. The
+/// `manifests` are those in `src`, each as its path and its text.
+pub(crate) fn folders(manifests: &[(String, String)]) -> Vec<String> {
+    let mut findings = Vec::new();
+    let mut crates = Vec::new();
+    for (path, text) in manifests {
+        let parts: Vec<&str> = path.split('/').collect();
+        match FOLDERS.iter().position(|folder| *folder == parts[1]) {
+            Some(rank) if parts.len() == 4 => crates.push((rank, parts[2], text)),
+            _ => findings.push(format!("folders: {path} is not in one of {FOLDERS:?}")),
+        }
+    }
+    for (rank, name, text) in &crates {
+        for (_, higher, _) in crates.iter().filter(|(other, ..)| other > rank) {
+            let package = format!("wallaby-{}", higher.replace('_', "-"));
+            let names_it = |line: &str| line.split(['.', ' ', '=']).next() == Some(&package);
+            if text.lines().any(names_it) {
+                findings.push(format!("folders: {name} uses {higher}, which is above it"));
+            }
+        }
+    }
+    findings
+}
 
 pub(crate) fn layers(source: &Source) -> Vec<String> {
     let module = source.module().unwrap_or_default();

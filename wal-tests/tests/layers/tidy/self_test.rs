@@ -15,6 +15,21 @@ fn assert_detects(rule: fn(&Source) -> Vec<String>, path: &str, bad: &str, good:
 }
 
 #[test]
+fn detects_use_of_a_higher_folder() {
+    let manifests = [
+        ("src/clients/mount", "wallaby-wal.workspace = true"),
+        ("src/replication/raft_log", "wallaby-mount-protocol = {}"),
+        ("src/sqlite/wal", "wallaby-raft-log.workspace = true"),
+        ("src/attic", ""),
+    ];
+    let manifests = manifests.map(|(dir, text)| (format!("{dir}/Cargo.toml"), text.to_owned()));
+    let found = rules::folders(&manifests);
+    assert_eq!(found.len(), 2, "{found:?}");
+    assert!(found[0].contains("src/attic"));
+    assert_eq!(found[1], "folders: wal uses raft_log, which is above it");
+}
+
+#[test]
 fn detects_layer_violation_in_every_import_form() {
     let good = "use crate::restore::Level; use super::gate::Gate;\n// use crate::slot::Lane;\n\
                 const S: &str = \"crate::health\";";
