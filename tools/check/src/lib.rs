@@ -1,6 +1,6 @@
 //! Shared code for the CI driver and the test runners.
 //!
-//! This is a separate package with minimal dependencies. As part of `tools`, it would cause the
+//! This is a separate package with minimal dependencies. As part of `bench`, it would cause the
 //! server and its libraries to be built twice, with different feature sets.
 
 pub mod concurrency;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::measurement::median;
-use tools::bench::{Load, Measurement, Workload};
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::measurement::median;
+use bench::{Load, Measurement, Workload};
 use wal_tests::cluster::ProcessCluster;
 
 use super::check_failures;

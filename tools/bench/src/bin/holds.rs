@@ -1,7 +1,7 @@
 //! Measures how long checkpoints and snapshot transfers stall writes.
 //!
 //! ```text
-//! cargo run --release -p tools --bin holds -- --mib 512
+//! cargo run --release -p bench --bin holds -- --mib 512
 //! ```
 //!
 //! Two scenarios run on a single node and on the leader of three nodes. In the first, a stalled
@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bench::BoxError;
 use serde_json::{Value, json};
-use tools::BoxError;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 

@@ -4,11 +4,11 @@ use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::workload::Level;
+use bench::{Load, Measurement, Workload, echo, plain_server, replicated_echo, run};
 use clap::Subcommand;
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::workload::Level;
-use tools::bench::{Load, Measurement, Workload, echo, plain_server, replicated_echo, run};
 
 /// The role of a baseline server process. Each prints its address on startup.
 #[derive(Subcommand)]

@@ -7,13 +7,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use bench::BoxError;
+use bench::connection::{Connection, Endpoint, Request};
+use bench::measurement::median;
+use bench::workload::{self, Level};
+use bench::{Load, Rate, Workload, plot, processes, run};
 use clap::{Args, ValueEnum};
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::{Connection, Endpoint, Request};
-use tools::bench::measurement::median;
-use tools::bench::workload::{self, Level};
-use tools::bench::{Load, Rate, Workload, plot, processes, run};
 use wal_tests::client::Client;
 use wal_tests::cluster::ProcessCluster;
 use wal_tests::seed::Random;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use tools::BoxError;
-use tools::bench::tcp_delay;
+use bench::BoxError;
+use bench::tcp_delay;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::links::{self, Links};
 use wal_tests::partition::prepare_behind_proxies;

@@ -10,11 +10,11 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use bench::BoxError;
+use bench::processes;
 use clap::Args;
 use rusqlite::Connection;
 use serde_json::json;
-use tools::BoxError;
-use tools::bench::processes;
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::orm;
+use bench::{Load, Measurement, Rate, Workload};
 use check::scratch::Scratch;
-use tools::BoxError;
-use tools::bench::orm;
-use tools::bench::{Load, Measurement, Rate, Workload};
 use wal_tests::{ports, scratch};
 
 use super::zones::{ACCOUNTS, Delays};

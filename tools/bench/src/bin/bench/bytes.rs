@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::{Load, Transaction, Workload, run};
 use clap::Args;
 use serde_json::json;
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::{Load, Transaction, Workload, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::seed::Random;
 

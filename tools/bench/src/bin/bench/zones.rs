@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::{Connection, Endpoint};
+use bench::measurement::INTERVAL;
+use bench::orm::Orm;
+use bench::{Load, Rate, Workload, run, tcp_delay};
 use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::{Connection, Endpoint};
-use tools::bench::measurement::INTERVAL;
-use tools::bench::orm::Orm;
-use tools::bench::{Load, Rate, Workload, run, tcp_delay};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::links::Links;
 use wal_tests::{databases, scratch};

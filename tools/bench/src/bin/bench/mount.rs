@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use bench::BoxError;
+use bench::connection::Connection;
+use bench::workload::Level;
+use bench::{Workload, file, run};
 use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::Connection;
-use tools::bench::workload::Level;
-use tools::bench::{Workload, file, run};
 use wal_tests::mount::Mount;
 
 use super::rounds::{Rounds, leader, one_client};

@@ -23,6 +23,7 @@ pub mod tpcb;
 pub mod transaction;
 pub mod workload;
 
+pub use check::BoxError;
 pub use load::{Load, Rate, run};
 pub use measurement::Measurement;
 pub use transaction::Transaction;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::measurement::median;
+use bench::{Load, Measurement, Workload, run};
 use clap::{Args, value_parser};
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::measurement::median;
-use tools::bench::{Load, Measurement, Workload, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 use super::{check_failures, seconds};

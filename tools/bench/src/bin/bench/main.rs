@@ -1,17 +1,17 @@
 //! Benchmarks Wallaby or any other server that implements rqlite's HTTP API.
 //!
 //! ```text
-//! cargo run --release -p tools --bin bench -- run --endpoints http://localhost:4001 --workload insert
-//! cargo run --release -p tools --bin bench -- compare --a http://localhost:4001 --b http://localhost:5001
-//! cargo run --release -p tools --bin bench -- floors
-//! cargo run --release -p tools --bin bench -- cluster
-//! cargo run --release -p tools --bin bench -- bytes
-//! cargo run --release -p tools --bin bench -- zones --binary target/release/wallaby
-//! cargo run --release -p tools --bin bench -- changes
-//! cargo run --release -p tools --bin bench -- mount --binary target/release/wallaby
-//! cargo run --release -p tools --bin bench -- databases --binary target/release/wallaby
-//! cargo run --release -p tools --bin bench -- large --binary target/release/wallaby
-//! cargo run --release -p tools --bin bench -- pair --a target/release/wallaby --b rqlited
+//! cargo run --release -p bench --bin bench -- run --endpoints http://localhost:4001 --workload insert
+//! cargo run --release -p bench --bin bench -- compare --a http://localhost:4001 --b http://localhost:5001
+//! cargo run --release -p bench --bin bench -- floors
+//! cargo run --release -p bench --bin bench -- cluster
+//! cargo run --release -p bench --bin bench -- bytes
+//! cargo run --release -p bench --bin bench -- zones --binary target/release/wallaby
+//! cargo run --release -p bench --bin bench -- changes
+//! cargo run --release -p bench --bin bench -- mount --binary target/release/wallaby
+//! cargo run --release -p bench --bin bench -- databases --binary target/release/wallaby
+//! cargo run --release -p bench --bin bench -- large --binary target/release/wallaby
+//! cargo run --release -p bench --bin bench -- pair --a target/release/wallaby --b rqlited
 //! ```
 //!
 //! Results depend on the machine and its load, so no thresholds are enforced. The exit code is
@@ -35,11 +35,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::measurement::median;
+use bench::{Load, Measurement, Rate, Workload, baselines, plot, run};
 use clap::{Args, Parser, Subcommand};
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::measurement::median;
-use tools::bench::{Load, Measurement, Rate, Workload, baselines, plot, run};
 
 /// Load generator for rqlite's HTTP API and libSQL's protocol, with baseline measurements.
 #[derive(Parser)]

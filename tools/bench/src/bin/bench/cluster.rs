@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bench::BoxError;
+use bench::connection::Endpoint;
+use bench::workload::Level;
+use bench::{Load, Rate, Workload, baselines, processes, run};
 use clap::Args;
 use tokio::runtime::Runtime;
-use tools::BoxError;
-use tools::bench::connection::Endpoint;
-use tools::bench::workload::Level;
-use tools::bench::{Load, Rate, Workload, baselines, processes, run};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
 use super::table::{ECHO, PLAIN, REPLICATED_BATCH, REPLICATED_ECHO, REPLICATED_PLAIN, Table};

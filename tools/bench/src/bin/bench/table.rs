@@ -1,8 +1,8 @@
 //! The result table of `bench cluster`, printed row by row as results arrive.
 
+use bench::Measurement;
+use bench::baselines::Baselines;
 use serde_json::json;
-use tools::bench::Measurement;
-use tools::bench::baselines::Baselines;
 
 /// The echo server.
 pub(crate) const ECHO: &str = "HTTP echo";

@@ -1,7 +1,7 @@
 //! Fault-injection test that runs real nodes under seeded faults and checks every client response.
 //!
 //! ```text
-//! cargo run --release -p tools --bin torture -- --seed 1 --minutes 10 --schedule all --nodes 5
+//! cargo run --release -p bench --bin torture -- --seed 1 --minutes 10 --schedule all --nodes 5
 //! ```
 //!
 //! When run as root on Linux, each node gets its own network namespace, and the links delay, drop,
@@ -12,7 +12,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use tools::BoxError;
+use bench::BoxError;
 use wal_tests::torture::{self, MountProgram, Plan, Report, Schedule};
 use wal_tests::workload::CommitStatus;
 

@@ -1,9 +1,9 @@
 //! Measures the failover time of a three-node cluster and the stability of its leader under load.
 //!
 //! ```text
-//! cargo run --release -p tools --bin failover -- --runs 50
-//! cargo run --release -p tools --bin failover -- --runs 50 kill pause
-//! cargo run --release -p tools --bin failover -- steady --minutes 10
+//! cargo run --release -p bench --bin failover -- --runs 50
+//! cargo run --release -p bench --bin failover -- --runs 50 kill pause
+//! cargo run --release -p bench --bin failover -- steady --minutes 10
 //! ```
 //!
 //! Timings depend on the load of the machine, which is printed with them, so no thresholds are
@@ -15,7 +15,7 @@ mod steady;
 
 use std::process::ExitCode;
 
-use tools::BoxError;
+use bench::BoxError;
 
 use leader_failure::Failure;
 
