@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use bytes::Bytes;
-use wallaby_http::encoding::date;
+use chrono::DateTime;
 use wallaby_pages::{CheckpointRecord, PageHashes};
 use wallaby_raft_log::StoredMembership;
 use wallaby_raft_log::codec::decode_membership;
@@ -227,7 +227,10 @@ pub(super) fn delta_row(delta: &Delta) -> Row {
 /// Formats the commit time of a batch with millisecond precision. Returns `None` if it is unknown.
 pub(super) fn time_text(time: CommitTime) -> Option<String> {
     let milliseconds = i64::try_from(time.0 / 1000).ok()?;
-    (milliseconds > 0).then(|| date::from_integer(milliseconds))
+    let time = DateTime::from_timestamp_millis(milliseconds).filter(|_| milliseconds > 0)?;
+    let text = time.format("%Y-%m-%dT%H:%M:%S%.3f").to_string();
+    // Like the times in the server's JSON, it has no trailing zeros.
+    Some(text.trim_end_matches('0').trim_end_matches('.').to_owned() + "Z")
 }
 
 /// Prints one row per page of a delta. For a page stored as a patch, the hash and description are
