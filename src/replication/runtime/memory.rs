@@ -6,8 +6,8 @@
 //!
 //! | Databases share | Who decides that one gives way |
 //! |---|---|
-//! | SQLite's heap | `pages/heap/pressure.rs` |
-//! | spill files; disk space before a commit | `pages/spill.rs`; `pages/tenant.rs` |
+//! | SQLite's heap | `pages/resources/heap/pressure.rs` |
+//! | spill files; disk space before a commit | `pages/resources/` |
 //! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/watchdog.rs` |
 //! | places for open databases, with their threads and descriptors | `host/lifecycle/eviction.rs` |
 //! | active requests, forwarded connections, backups | a `Claim` of `pool.rs` |

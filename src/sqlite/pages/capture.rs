@@ -6,6 +6,12 @@
 //! known only when SQLite syncs at commit: they are the last frame of each page, up to the first
 //! commit frame.
 
+mod patched;
+pub(crate) mod pending;
+mod private_index;
+pub(crate) mod workspace;
+pub(crate) mod workspace_file;
+
 use std::borrow::Cow;
 use std::io;
 use std::ops::Range;
@@ -15,16 +21,16 @@ use wallaby_mutants::Bug;
 use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
 use wallaby_wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
-use super::error::Error;
-use super::ffi::ResultCode;
-use super::gate::SpaceError;
-use super::page_hashes::PageHashes;
-use super::pending::PendingCommits;
-use super::published::Published;
-use super::shim::Shim;
-use super::snapshot::{DatabaseSnapshot, Source};
-use super::spooled_bytes::SpooledBytes;
-use super::wal_index::failed;
+use crate::capture::pending::PendingCommits;
+use crate::commit::gate::SpaceError;
+use crate::error::Error;
+use crate::read::published::Published;
+use crate::read::snapshot::{DatabaseSnapshot, Source};
+use crate::read::wal_index::failed;
+use crate::resources::spooled_bytes::SpooledBytes;
+use crate::verification::page_hashes::PageHashes;
+use crate::vfs::ffi::ResultCode;
+use crate::vfs::shim::Shim;
 
 /// The frame headers for which capacity is kept between transactions.
 const KEPT_HEADERS_MAX: usize = 64 * 1024;
@@ -223,7 +229,7 @@ pub enum FullReason {
         /// The limit, in bytes of WAL frames.
         bytes_max: u64,
     },
-    /// The transaction grows the database beyond [`Gate::size_limit`](super::Gate::size_limit).
+    /// The transaction grows the database beyond [`Gate::size_limit`](crate::Gate::size_limit).
     #[error(
         "database is full: the transaction would exceed its size limit of {bytes_max} bytes, and \
          was rolled back; delete rows, or have the size limit raised"
@@ -232,7 +238,7 @@ pub enum FullReason {
         /// The limit.
         bytes_max: u64,
     },
-    /// See [`Database::defer_above`](super::Database::defer_above).
+    /// See [`Database::defer_above`](crate::Database::defer_above).
     #[error("the transaction must wait for a checkpoint")]
     Deferred,
     /// A local file cannot grow.
@@ -246,7 +252,7 @@ pub enum FullReason {
         /// The error from the operating system or from SQLite.
         cause: io::Error,
     },
-    /// [`Gate::check_space`](super::Gate::check_space) rejected the transaction.
+    /// [`Gate::check_space`](crate::Gate::check_space) rejected the transaction.
     #[error("{0}")]
     Rejected(SpaceError),
 }

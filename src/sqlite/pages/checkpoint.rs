@@ -4,15 +4,20 @@
 //! locked out, so the content of the main file is always known. A checkpoint on another thread
 //! would rarely find the WAL idle and could not restart it, so the WAL would grow without bound.
 
+pub(crate) mod backfill;
+pub(crate) mod draft;
+pub(crate) mod overlay;
+pub(crate) mod record;
+
 use std::time::Duration;
 
 use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wallaby_wal::index::BACKFILL_OFFSET;
 
-use super::error::Error;
-use super::ffi::{self, ResultCode};
-use super::wal_index::{failed, read_header};
+use crate::error::Error;
+use crate::read::wal_index::{failed, read_header};
+use crate::vfs::ffi::{self, ResultCode};
 
 /// The checkpoint mode, as in `sqlite3_wal_checkpoint_v2`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -1,6 +1,6 @@
 //! The leader's commit path, for the pages of SQL transactions, mounts and loads alike.
 //!
-//! A commit secures its disk space, and passes the [`Gate`](super::Gate). Once the gate releases
+//! A commit secures its disk space, and passes the [`Gate`](crate::Gate). Once the gate releases
 //! it, the leader *publishes* it by injection, as a follower does. Until then, a crash leaves no
 //! trace of it in the database files.
 //!
@@ -8,19 +8,24 @@
 //! the database is *latched*: it tells the gate, and rejects every later write. Only recovery can
 //! complete that commit.
 
+pub(crate) mod gate;
+pub(crate) mod load_file;
+pub(crate) mod submitted;
+pub(crate) mod submitted_header;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use wallaby_mutants::Bug;
 use wallaby_wal::{DatabaseHash, PageCount, PageHash};
 
-use super::capture::{Captured, Frames, FullReason, LastImages};
-use super::error::Error;
-use super::gate::CommitDecision;
-use super::heap::HeapLimitExemption;
-use super::inject::{self, Change, Pages};
-use super::page_hashes::PageHashes;
-use super::pending::PendingCommits;
-use super::shim::Shim;
+use crate::capture::pending::PendingCommits;
+use crate::capture::{Captured, Frames, FullReason, LastImages};
+use crate::commit::gate::CommitDecision;
+use crate::error::Error;
+use crate::inject::{self, Change, Pages};
+use crate::resources::heap::HeapLimitExemption;
+use crate::verification::page_hashes::PageHashes;
+use crate::vfs::shim::Shim;
 
 pub(super) const PANIC_IN_COMMIT: &str = "the writer thread has panicked during a commit";
 

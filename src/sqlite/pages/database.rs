@@ -12,33 +12,33 @@ use rusqlite::{Connection, OpenFlags, TransactionState};
 use wallaby_wal::format::frame_offset;
 use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Position};
 
-use super::backfill;
-use super::callback_panic::resume_callback_panic;
-use super::capture::{Frames, Limits};
-use super::checkpoint::{self, Backfill, Checkpoint};
-use super::checkpoint_record::CheckpointRecord;
-use super::corruption::CorruptPage;
-use super::draft::{Flusher, RecordDraft};
-use super::error::Error;
-use super::ffi;
-use super::gate::{CommitDecision, Gate, Wait};
-use super::heap::HeapLimitExemption;
-use super::inject::{self, Change};
-use super::load_file::header_page_count;
-use super::overlay::Overlay;
-use super::page_check::{Attached, PageCheck};
-use super::page_hashes::PageHashes;
-use super::published::Published;
-use super::shim::WriterState;
-use super::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
-use super::spooled_bytes::SpooledBytes;
-use super::start_lock::StartLock;
-use super::submitted::{SubmitError, SubmittedPages};
-use super::unreadable_schema::{with_any_schema, with_empty_schema};
-use super::vfs;
-use super::wal_index::{failed, read_header};
-use super::workspace::Workspace;
-use super::workspace_file::{Publisher, WriteConnection};
+use crate::capture::workspace::Workspace;
+use crate::capture::workspace_file::{Publisher, WriteConnection};
+use crate::capture::{Frames, Limits};
+use crate::checkpoint::backfill;
+use crate::checkpoint::draft::{Flusher, RecordDraft};
+use crate::checkpoint::overlay::Overlay;
+use crate::checkpoint::record::CheckpointRecord;
+use crate::checkpoint::{self, Backfill, Checkpoint};
+use crate::commit::gate::{CommitDecision, Gate, Wait};
+use crate::commit::load_file::header_page_count;
+use crate::commit::submitted::{SubmitError, SubmittedPages};
+use crate::error::Error;
+use crate::inject::{self, Change};
+use crate::read::published::Published;
+use crate::read::snapshot::{DatabaseSnapshot, SnapshotCounter, Source};
+use crate::read::wal_index::{failed, read_header};
+use crate::resources::heap::HeapLimitExemption;
+use crate::resources::spooled_bytes::SpooledBytes;
+use crate::startup::start_lock::StartLock;
+use crate::verification::corruption::CorruptPage;
+use crate::verification::page_check::{Attached, PageCheck};
+use crate::verification::page_hashes::PageHashes;
+use crate::vfs;
+use crate::vfs::callback_panic::resume_callback_panic;
+use crate::vfs::ffi;
+use crate::vfs::shim::WriterState;
+use crate::vfs::unreadable_schema::{with_any_schema, with_empty_schema};
 
 /// The minimum SQLite version. The order of VFS calls that the shim relies on was verified in this
 /// version's source, and versions before 3.51.3 also have the WAL-reset bug.
@@ -102,8 +102,8 @@ pub struct Database {
 }
 
 impl Database {
-    /// Opens a database prepared by [`Redo`](super::Redo), [`Installation`](super::Installation) or
-    /// [`create`](super::create), and allows other processes to read it. Its schema need not be
+    /// Opens a database prepared by [`Redo`](crate::Redo), [`Installation`](crate::Installation) or
+    /// [`create`](crate::create), and allows other processes to read it. Its schema need not be
     /// readable.
     ///
     /// # Errors
@@ -251,7 +251,7 @@ impl Database {
     ///
     /// Returns `HashMismatch`, `InvalidChange` or `Delta` for a bad change, and `InTransaction` if
     /// the write connection is busy or a commit is pending. These leave the database unchanged and
-    /// usable. After `Io` or `Vfs`, it is latched, and needs a [`Redo`](super::Redo).
+    /// usable. After `Io` or `Vfs`, it is latched, and needs a [`Redo`](crate::Redo).
     pub fn inject(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
         let _exempt = HeapLimitExemption::new();
         self.bypass_connection()?;

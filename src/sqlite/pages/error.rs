@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use wallaby_wal::{DatabaseHash, DeltaError, PageNumber};
 
-use super::corruption::CorruptPage;
+use crate::verification::corruption::CorruptPage;
 
 /// An error from an operation on the database files.
 #[derive(Debug, thiserror::Error)]

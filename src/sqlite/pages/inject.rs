@@ -7,8 +7,10 @@
 //! barrier, the first header copy. The commit frame is written last, after the whole change is
 //! verified, because SQLite's WAL recovery would treat it as committed.
 
-use super::page_order::PageOrder;
-use super::wal_index::{failed, read_header};
+pub(crate) mod page_order;
+
+use crate::inject::page_order::PageOrder;
+use crate::read::wal_index::{failed, read_header};
 use std::borrow::Cow;
 
 use wallaby_mutants::Bug;
@@ -19,10 +21,10 @@ use wallaby_wal::{
     WalHeader,
 };
 
-use super::error::Error;
-use super::ffi::{self, Lock, ResultCode, randomness};
-use super::page_hashes::PageHashes;
-use super::shim::Shim;
+use crate::error::Error;
+use crate::verification::page_hashes::PageHashes;
+use crate::vfs::ffi::{self, Lock, ResultCode, randomness};
+use crate::vfs::shim::Shim;
 
 /// Frames are buffered up to this size before they are written.
 const CHUNK_BYTES: usize = 64 * 1024;

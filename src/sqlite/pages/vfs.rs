@@ -8,6 +8,13 @@
 
 #![allow(unsafe_code)]
 
+pub(crate) mod callback_panic;
+pub(crate) mod ffi;
+pub(crate) mod info;
+pub(crate) mod shim;
+pub(crate) mod temporary_file;
+pub(crate) mod unreadable_schema;
+
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
 use std::mem::MaybeUninit;
@@ -21,18 +28,18 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wallaby_wal::index;
 
-use super::callback_panic::catch_callback_panic;
-use super::capture::FullReason;
-use super::corruption::CorruptPage;
-use super::error::Error;
-use super::ffi::{self, ResultCode};
-use super::gate::Wait;
-use super::image;
-use super::page_check::PageCheck;
-use super::shim::Shim;
-use super::temporary_file::{self, TemporaryFile};
-use super::workspace::Workspace;
-use super::workspace_file::{self, WorkspaceFile, with_workspace};
+use crate::capture::FullReason;
+use crate::capture::workspace::Workspace;
+use crate::capture::workspace_file::{self, WorkspaceFile, with_workspace};
+use crate::commit::gate::Wait;
+use crate::error::Error;
+use crate::read::image;
+use crate::verification::corruption::CorruptPage;
+use crate::verification::page_check::PageCheck;
+use crate::vfs::callback_panic::catch_callback_panic;
+use crate::vfs::ffi::ResultCode;
+use crate::vfs::shim::Shim;
+use crate::vfs::temporary_file::TemporaryFile;
 
 /// The name under which the VFS is registered.
 pub const NAME: &str = "wallaby";

@@ -1,7 +1,7 @@
 //! A time limit for the server's own reads of the schema, which no client can cancel.
 //!
-//! A mount can submit a schema that never ends (`pages/unreadable_schema.rs`). Reading it must not
-//! occupy the writer for good, because the load that replaces the database needs the writer.
+//! A mount can submit a schema that never ends (`pages/vfs/unreadable_schema.rs`). Reading it must
+//! not occupy the writer for good, because the load that replaces the database needs the writer.
 
 use std::time::{Duration, Instant};
 

@@ -35,10 +35,10 @@ const CYCLE_MODULES_MAX: usize = 4;
 
 const FILES_WITH_UNSAFE: [&str; 16] = [
     "src/cli/allocator.rs",
-    "src/sqlite/pages/ffi.rs",
-    "src/sqlite/pages/temporary_file.rs",
+    "src/sqlite/pages/vfs/ffi.rs",
+    "src/sqlite/pages/vfs/temporary_file.rs",
     "src/sqlite/pages/vfs.rs",
-    "src/sqlite/pages/workspace_file.rs",
+    "src/sqlite/pages/capture/workspace_file.rs",
     "src/support/platform/linux/futex.rs",
     "src/support/platform/linux/mounts.rs",
     "src/support/platform/macos.rs",

@@ -123,7 +123,7 @@ fn detects_system_dependent_code_outside_the_platform_crate() {
         "fn f() { read(\"/proc/self/stat\"); }",
         "#[cfg(target_os = \"linux\")] fn f() {}",
     ] {
-        assert_detects(rules::portable, "src/sqlite/pages/shim.rs", bad, good);
+        assert_detects(rules::portable, "src/sqlite/pages/vfs/shim.rs", bad, good);
         assert_detects(rules::portable, "tools/inspect/src/image.rs", bad, good);
         assert!(rules::portable(&at("src/support/platform/linux.rs", bad)).is_empty());
     }
