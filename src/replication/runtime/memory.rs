@@ -8,7 +8,7 @@
 //! |---|---|
 //! | SQLite's heap | `pages/resources/heap/pressure.rs` |
 //! | spill files; disk space before a commit | `pages/resources/` |
-//! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/watchdog.rs` |
+//! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/guard/watchdog.rs` |
 //! | places for open databases, with their threads and descriptors | `host/lifecycle/eviction.rs` |
 //! | active requests, forwarded connections, backups | a `Claim` of `pool.rs` |
 //! | connections, request bodies, responses and feeds | `http/server`, by user |

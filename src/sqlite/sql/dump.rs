@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use super::extensions::Extensions;
-use super::failure::Failure;
-use super::private::{self, Origin};
-use super::raw::Prepared;
-use super::tokens::{Token, Tokens};
+use crate::failure::Failure;
+use crate::functions::extensions::Extensions;
+use crate::load::private::{self, Origin};
+use crate::raw::Prepared;
+use crate::text::tokens::{Token, Tokens};
 use literal::{Quoted, literal};
 use wallaby_pages::{DatabaseImage, Error};
 

@@ -5,7 +5,7 @@ use std::ffi::c_int;
 use rusqlite::{Connection, ffi};
 use wallaby_pages::FullReason;
 
-use super::denial::Denial;
+use crate::guard::denial::Denial;
 
 /// A SQLite error, or a Wallaby error with the result code that SQLite would have used.
 #[derive(Clone, Debug, thiserror::Error)]

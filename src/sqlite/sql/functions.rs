@@ -6,7 +6,11 @@
 //! the progress handler only in loops, and a statement can make thousands of calls without looping,
 //! so the replacements also check for timeout and cancellation.
 
+pub(crate) mod builtins;
 mod cost;
+pub(crate) mod extensions;
+pub(crate) mod snippet;
+pub(crate) mod vector;
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
@@ -15,11 +19,11 @@ use rusqlite::limits::Limit;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ffi};
 
-use super::authorizer::Guard;
-use super::failure::Failure;
-use super::limits::Limits;
-use super::patterns::PRODUCT_MAX;
-use super::raw::{self, Prepared};
+use crate::failure::Failure;
+use crate::guard::authorizer::Guard;
+use crate::guard::limits::Limits;
+use crate::guard::patterns::PRODUCT_MAX;
+use crate::raw::{self, Prepared};
 
 /// The cost model of a replaced function.
 #[derive(Debug)]
@@ -61,7 +65,7 @@ const fn geometric(name: &'static CStr) -> SlowFunction {
     slow(name, 2, Growth::SquareOfSum, 1 << 36)
 }
 
-/// `LIKE` and `GLOB` are limited separately: see [`super::patterns`].
+/// `LIKE` and `GLOB` are limited separately: see [`crate::guard::patterns`].
 const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     geometric(c"geopoly_overlap"),
     geometric(c"geopoly_within"),

@@ -19,12 +19,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::pragmas;
+use crate::guard::pragmas;
 use crate::session::control::{BeginMode, Boundary};
 use crate::session::progress::{SessionState, Stop};
 use crate::session::replay::{Replay, ReplayMode};
 use crate::session::step::{Step, StepResult, StepStatus};
-use crate::tokens::{self, Keyword, Tokens};
+use crate::text::tokens::{self, Keyword, Tokens};
 use crate::values::{RequestKind, Statement};
 
 /// What the user of a session may do.

@@ -12,7 +12,7 @@ mod capture;
 mod full_text;
 mod table_function;
 
-use super::failure::Failure;
+use crate::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -21,9 +21,9 @@ use std::ptr::{self, NonNull};
 use rusqlite::{Connection, ffi};
 use wallaby_pages::{catch_callback_panic, resume_callback_panic};
 
-use super::functions::Delegate;
-use super::packed_rows::ValueRef;
-use super::values::Value;
+use crate::functions::Delegate;
+use crate::results::packed_rows::ValueRef;
+use crate::values::Value;
 pub(crate) use callbacks::install;
 pub(crate) use capture::{start_capture, stop_capture};
 pub(crate) use full_text::install_snippet;

@@ -7,8 +7,12 @@
 //! release the process's POSIX locks, and another process could then delete the WAL.
 
 mod connections;
+mod fast_path;
+pub(crate) mod linear;
 mod queue;
 mod read;
+pub(crate) mod read_only;
+mod reader;
 mod snapshots;
 mod threads;
 
@@ -19,15 +23,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use super::cancellation::CancelToken;
-use super::extensions::Extensions;
-use super::fast_path::FastPath;
-use super::limits::Limits;
-use super::program::Program;
-use super::reader::Reader;
-use super::secure_delete::SecureDelete;
-use super::statistics::Statistics;
-use super::writer::SetupError;
+use crate::functions::extensions::Extensions;
+use crate::guard::cancellation::CancelToken;
+use crate::guard::limits::Limits;
+use crate::program::Program;
+use crate::readers::fast_path::FastPath;
+use crate::readers::reader::Reader;
+use crate::statement::secure_delete::SecureDelete;
+use crate::statistics::Statistics;
+use crate::writer::SetupError;
 pub(crate) use connections::Connections;
 use queue::{Job, LaneId, Work};
 pub use read::{HeldReader, ReadResult};

@@ -1,14 +1,22 @@
 //! Internal queries on a database's schema, whose names and text need not be valid UTF-8.
 
+pub(crate) mod alter_column;
+pub(crate) mod dropped_tables;
+mod orphans;
+pub(crate) mod schema_log;
+pub(crate) mod schema_size;
+pub(crate) mod shadow_dependents;
+pub(crate) mod shadow_tables;
+
 use std::collections::BTreeSet;
 use std::ffi::CString;
 
 use rusqlite::{Connection, ffi};
 
-use super::failure::Failure;
-use super::raw::Prepared;
-use super::shadow_tables::{ShadowTables, suffixes};
-use super::values::{Parameter, Value};
+use crate::failure::Failure;
+use crate::raw::Prepared;
+use crate::schema::shadow_tables::{ShadowTables, suffixes};
+use crate::values::{Parameter, Value};
 
 /// Quotes a name for use in SQL.
 pub(super) fn identifier(name: &str) -> String {

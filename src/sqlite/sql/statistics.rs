@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::text::normalize::normalize;
 use meter::{Sample, Shape};
 
 /// The totals of one normalized statement. This is a wire format.
@@ -208,7 +209,7 @@ impl Statistics {
     pub fn record_fallback(&self, sql: &str, reason: &'static str) {
         self.record(&[Sample {
             fallback: Some(reason),
-            ..Sample::empty(Shape::new(crate::normalize(sql)))
+            ..Sample::empty(Shape::new(normalize(sql)))
         }]);
     }
 

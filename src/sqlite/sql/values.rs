@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::packed_rows::PackedRows;
-use super::session::progress::Progress;
-use super::session::step::{StepError, StepOutcome};
+use crate::results::packed_rows::PackedRows;
+use crate::session::progress::Progress;
+use crate::session::step::{StepError, StepOutcome};
 
 /// A SQLite value in one of the five storage classes.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]

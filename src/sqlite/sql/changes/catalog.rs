@@ -9,9 +9,9 @@ use rusqlite::types::ValueRef;
 
 use super::record::{ObjectKind, TableLayout};
 use crate::failure::Failure;
-use crate::packed_rows;
+use crate::results::packed_rows;
 use crate::schema::{each_row, identifier, shadow_tables, strings, text_of};
-use crate::tokens::{self, Keyword};
+use crate::text::tokens::{self, Keyword};
 use crate::values::Value;
 
 /// A table whose rows are captured.

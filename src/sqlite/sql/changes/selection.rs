@@ -7,7 +7,7 @@
 use std::iter::Peekable;
 
 use super::record::{Change, ObjectKind, ResetReason};
-use crate::tokens::{Token, Tokens};
+use crate::text::tokens::{Token, Tokens};
 
 impl Change {
     /// The change for a consumer of the rows and the schema of the selected tables, or `None` if it

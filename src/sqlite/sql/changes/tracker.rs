@@ -12,8 +12,8 @@ use super::recorder::{Capture, Recording};
 use crate::failure::Failure;
 use crate::raw::{self, Prepared};
 use crate::schema::{each_row, identifier, prepare, strings};
-use crate::statement_cache::StatementCache;
-use crate::tokens::Keyword;
+use crate::statement::cache::StatementCache;
+use crate::text::tokens::Keyword;
 use crate::values::Value;
 
 /// The change capture of one connection. It does nothing while capture is disabled.

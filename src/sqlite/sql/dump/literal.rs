@@ -7,8 +7,8 @@ use rusqlite::Connection;
 
 use super::DumpError;
 use crate::failure::Failure;
-use crate::packed_rows::ValueRef;
 use crate::raw::Prepared;
+use crate::results::packed_rows::ValueRef;
 use crate::schema::prepare;
 use crate::values::Value;
 

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use super::literal::{bytes, quoted};
 use crate::failure::Failure;
 use crate::schema::{each_row, shadow_tables, text_of};
-use crate::tokens::{Token, Tokens};
+use crate::text::tokens::{Token, Tokens};
 
 /// The kind of a schema object.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

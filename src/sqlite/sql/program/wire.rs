@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Access, Paging, Program, RqliteProgram, Segment};
-use crate::pragmas::Flags;
+use crate::guard::pragmas::Flags;
 use crate::session::progress::SessionState;
 use crate::session::step::{Condition, Step, StepAction, StepStatus};
 use crate::values::{RequestKind, Statement};

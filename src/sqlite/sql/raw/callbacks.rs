@@ -7,11 +7,11 @@ use rusqlite::{Connection, ffi};
 use wallaby_pages::catch_callback_panic;
 
 use super::{call_function, last_failure};
-use crate::action::Action;
-use crate::authorizer::{Decision, Guard};
-use crate::counters::Changes;
 use crate::failure::Failure;
-use crate::repeatable;
+use crate::guard::action::Action;
+use crate::guard::authorizer::{Decision, Guard};
+use crate::statement::counters::Changes;
+use crate::statement::repeatable;
 
 /// The approximate number of VDBE instructions between calls of the progress handler: a fraction of
 /// a millisecond.

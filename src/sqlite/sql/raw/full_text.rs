@@ -9,7 +9,7 @@ use wallaby_pages::{HeapCharge, catch_callback_panic};
 
 use super::{Prepared, UTF8, bytes_of, call_function, text_of};
 use crate::failure::Failure;
-use crate::snippet::{MATCHES_MAX, Match, Row, Snippet};
+use crate::functions::snippet::{MATCHES_MAX, Match, Row, Snippet};
 
 /// Replaces the built-in `snippet()` for FTS5 tables.
 pub(crate) fn install_snippet(connection: &Connection) -> Result<(), Failure> {

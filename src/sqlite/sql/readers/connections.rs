@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::limits::Limits;
-use crate::reader::Reader;
+use crate::guard::limits::Limits;
+use crate::readers::reader::Reader;
 
 pub(crate) struct Connections {
     /// The most recently used connection is last. Its caches are the most useful.

@@ -20,9 +20,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{HeldReader, ReadResult, ReadersLoad, Source};
-use crate::cancellation::CancelToken;
+use crate::guard::cancellation::CancelToken;
+use crate::guard::watchdog::{ThreadRole, count_runaways};
 use crate::program::Program;
-use crate::watchdog::{ThreadRole, count_runaways};
 use wallaby_pages::Tenant;
 
 #[derive(Default)]

@@ -17,7 +17,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::queue::{Job, LaneId, ReadQueue, TimeLimit};
 use super::{QueueFull, ReadersLoad};
-use crate::watchdog::{STACK_BYTES, is_thread_deprioritized};
+use crate::guard::watchdog::{STACK_BYTES, is_thread_deprioritized};
 
 /// A handle to the reader threads. Clones share them, and so do any number of databases.
 ///

@@ -1,9 +1,9 @@
 //! Recognizes the steps that begin and end transactions.
 
 use super::step::{Step, StepAction};
-use crate::schema_log::summarize;
-use crate::splitter::split_statements;
-use crate::tokens::{self, Keyword, Token, Tokens};
+use crate::schema::schema_log::summarize;
+use crate::text::splitter::split_statements;
+use crate::text::tokens::{self, Keyword, Token, Tokens};
 
 /// How a transaction begins.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -7,7 +7,7 @@
 use super::progress::Progress;
 use super::step::StepOutcome;
 use crate::program::Segment;
-use crate::tokens::{Token, Tokens};
+use crate::text::tokens::{Token, Tokens};
 
 /// The words with which an INSERT can copy other rows into its own, or into its result.
 const READING_WORDS: [&str; 4] = ["SELECT", "IN", "rtreecheck", "total_changes"];

@@ -1,7 +1,7 @@
 //! Emulates the pragmas that applications send when they connect, and that cannot take effect on a
 //! shared connection. Where SQLite returns a row, so must the session: drivers read it.
 
-use crate::pragmas::{is_on, parse};
+use crate::guard::pragmas::{is_on, parse};
 
 /// Settings whose assignment returns the value that is in effect afterwards.
 const REPORTED: [&str; 7] = [

@@ -5,8 +5,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::step::{StepOutcome, StepResult};
-use crate::packed_rows::PackedRows;
-use crate::pragmas::Flags;
+use crate::guard::pragmas::Flags;
+use crate::results::packed_rows::PackedRows;
 
 /// The settings and counters that SQLite would keep in the session's connection.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]

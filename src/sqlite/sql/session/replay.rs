@@ -10,8 +10,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::progress::{CommitTag, Fallback, SessionState};
 use super::step::{Condition, Step, StepAction, StepOutcome};
-use crate::repeatable::{Inputs, RandomSecret};
-use crate::tokens::Keyword;
+use crate::statement::repeatable::{Inputs, RandomSecret};
+use crate::text::tokens::Keyword;
 use wallaby_mutants::Bug;
 
 /// The statements that a transaction has run, and what its client has seen of them.

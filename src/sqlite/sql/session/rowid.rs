@@ -5,7 +5,7 @@ use rusqlite::Connection;
 
 use crate::failure::Failure;
 use crate::schema::{each_row, identifier, prepare};
-use crate::tokens::{Token, Tokens};
+use crate::text::tokens::{Token, Tokens};
 use crate::values::{Statement, Value};
 
 /// Where the rowid that a statement reports comes from.

@@ -11,16 +11,16 @@ use super::control::{BeginMode, Boundary, Locking};
 use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
-use crate::authorizer::Mode;
-use crate::counters::{ChangeCounters, Changes, SessionChanges};
-use crate::dropped_tables::Unenforced;
 use crate::failure::{Failure, check_space};
-use crate::pragmas::{Flags, assignment};
+use crate::guard::authorizer::Mode;
+use crate::guard::pragmas::{Flags, assignment};
 use crate::program::{Access, Paging, Segment};
-use crate::result_rows::RowFormat;
-use crate::result_space::ResultSpace;
+use crate::results::result_rows::RowFormat;
+use crate::results::result_space::ResultSpace;
+use crate::schema::dropped_tables::Unenforced;
+use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
-use crate::tokens::{self, Keyword};
+use crate::text::tokens::{self, Keyword};
 use crate::values::{Outcome, RequestKind, Statement, StatementResult};
 
 /// The kind of connection that runs a segment.
@@ -401,7 +401,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Runs `work`, which is the statement `sql`, under the rules of [`crate::dropped_tables`].
+    /// Runs `work`, which is the statement `sql`, under the rules of
+    /// [`crate::schema::dropped_tables`].
     fn with_foreign_keys(
         &mut self,
         keyword: Keyword,

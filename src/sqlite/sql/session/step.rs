@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::failure::{
     Failure, MANY_STATEMENTS, NO_SPACE, NO_STATEMENT, RESULT_TOO_LARGE, TEMPORARY_OBJECT_LOST,
 };
-use crate::packed_rows::PackedRows;
+use crate::results::packed_rows::PackedRows;
 use crate::values::Statement;
 
 /// One SQL statement of a request, with the condition under which it runs.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use rusqlite::Connection;
 
 use super::{Executor, Scope, write_in_query};
-use crate::alter_column::AlterColumn;
-use crate::authorizer::Mode;
 use crate::failure::Failure;
-use crate::result_rows::RowFormat;
+use crate::guard::authorizer::Mode;
+use crate::results::result_rows::RowFormat;
+use crate::schema::alter_column::AlterColumn;
 use crate::values::{RequestKind, Statement};
 
 /// Applies all of `alter` or none of it.

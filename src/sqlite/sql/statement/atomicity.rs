@@ -17,17 +17,18 @@ use rusqlite::{Connection, ffi};
 use wallaby_mutants::Bug;
 
 use super::{Executor, Scope, SubStatement, prepare_mode, run_mode};
-use crate::authorizer::Mode;
-use crate::control::ParsedSchema;
-use crate::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::failure::{Failure, RESULT_TOO_LARGE};
-use crate::patterns::{self, Lengths};
+use crate::functions;
+use crate::guard::authorizer::Mode;
+use crate::guard::patterns::{self, Lengths};
 use crate::raw::Prepared;
-use crate::result_rows::{self, RowFormat};
-use crate::result_space::ResultSpace;
-use crate::tokens::Keyword;
+use crate::results::result_rows::{self, RowFormat};
+use crate::results::result_space::ResultSpace;
+use crate::statement::control::ParsedSchema;
+use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
+use crate::statement::parameters;
+use crate::text::tokens::Keyword;
 use crate::values::{Statement, StatementResult};
-use crate::{functions, parameters};
 
 /// How the changes of a statement can be taken back.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -5,16 +5,16 @@ use std::sync::atomic::Ordering;
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope, SubStatement, schema_check};
-use crate::authorizer::Mode;
-use crate::control::ParsedSchema;
 use crate::failure::{Failure, NO_SPACE};
+use crate::guard::authorizer::Mode;
 use crate::raw::Prepared;
-use crate::result_space::ResultSpace;
+use crate::results::result_space::ResultSpace;
 use crate::schema::strings;
-use crate::tokens::{Keyword, Token, Tokens};
-use crate::vacuum;
+use crate::schema::{schema_size, shadow_dependents};
+use crate::statement::control::ParsedSchema;
+use crate::statement::vacuum;
+use crate::text::tokens::{Keyword, Token, Tokens};
 use crate::values::{RequestKind, Statement, StatementResult};
-use crate::{schema_size, shadow_dependents};
 
 impl Executor {
     /// Discards a parsed schema that may be wrong, and applies the current capture setting. No

@@ -5,11 +5,11 @@ use std::ffi::CString;
 use rusqlite::Connection;
 
 use super::{Executor, alter_column, many_statements, no_statement, prepare_mode, terminate};
-use crate::authorizer::Mode;
 use crate::failure::Failure;
+use crate::guard::authorizer::Mode;
 use crate::raw::Prepared;
 use crate::session::step::{Column, Description};
-use crate::tokens;
+use crate::text::tokens;
 use crate::values::{RequestKind, Statement};
 
 /// Returns whether SQLite reports every statement of a text as read-only. A statement that does

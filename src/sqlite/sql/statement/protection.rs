@@ -1,17 +1,17 @@
-//! The executor's part in protecting shadow tables: see [`crate::shadow_protection`].
+//! The executor's part in protecting shadow tables: see [`crate::guard::shadow_protection`].
 
 use std::ffi::CStr;
 use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
 
-use crate::authorizer::{Guard, Mode};
 use crate::failure::Failure;
+use crate::guard::authorizer::{Guard, Mode};
 use crate::raw::Prepared;
+use crate::schema::shadow_dependents;
+use crate::schema::shadow_tables::ShadowTables;
 use crate::schema::{each_row, prepare, shadow_tables, text_of};
-use crate::shadow_dependents;
-use crate::shadow_tables::ShadowTables;
-use crate::tokens::{self, Keyword, Tokens};
+use crate::text::tokens::{self, Keyword, Tokens};
 
 /// Like [`Prepared::new`], but fails if the statement changes a shadow table. The guard must be in
 /// the client's mode, and its protection must be current.

@@ -6,9 +6,9 @@
 
 use rusqlite::{Connection, ffi};
 
-use crate::control::Control;
 use crate::failure::Failure;
-use crate::schema_size::SchemaTooLarge;
+use crate::schema::schema_size::SchemaTooLarge;
+use crate::statement::control::Control;
 
 /// The reasons why the schema has to be loaded.
 #[derive(Debug, Default)]

@@ -5,10 +5,10 @@ use std::time::Instant;
 use rusqlite::{Connection, ffi};
 
 use super::Executor;
-use crate::authorizer::Mode;
 use crate::failure::Failure;
-use crate::result_rows::{self, RowFormat};
-use crate::result_space::ResultSpace;
+use crate::guard::authorizer::Mode;
+use crate::results::result_rows::{self, RowFormat};
+use crate::results::result_space::ResultSpace;
 use crate::values::{Outcome, RequestKind};
 
 /// Returns the next page of the suspended query.

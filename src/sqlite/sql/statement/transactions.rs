@@ -3,12 +3,12 @@
 use rusqlite::{Connection, ffi};
 
 use super::{Executor, Scope};
-use crate::authorizer::{Mode, SavepointAction};
-use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
+use crate::guard::authorizer::{Mode, SavepointAction};
 use crate::session::control::BeginMode;
 use crate::session::progress::SessionState;
-use crate::tokens::Keyword;
+use crate::statement::client_transaction::Savepoints;
+use crate::text::tokens::Keyword;
 use crate::values::Outcome;
 
 /// The error for COMMIT or ROLLBACK in a request with `transaction`.

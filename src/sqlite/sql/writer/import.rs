@@ -11,19 +11,19 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
 
 use super::temporary_loss;
-use crate::authorizer::Mode;
 use crate::failure::Failure;
-use crate::patterns::Lengths;
-use crate::result_rows::RowFormat;
+use crate::functions::vector::index;
+use crate::guard::authorizer::Mode;
+use crate::guard::patterns::Lengths;
+use crate::load::script::{Script, Summary, has_strict_quotes};
+use crate::load::tables::Tables;
+use crate::load::violations::Violations;
+use crate::results::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
-use crate::script::{Script, Summary, has_strict_quotes};
+use crate::schema::{schema_size, shadow_dependents};
 use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
-use crate::tables::Tables;
-use crate::tokens::{self, Keyword};
+use crate::text::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, RequestKind, Statement, StatementResult};
-use crate::vector::index;
-use crate::violations::Violations;
-use crate::{schema_size, shadow_dependents};
 
 /// The content that a load adds to the database.
 #[derive(Debug)]

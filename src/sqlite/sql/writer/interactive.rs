@@ -7,15 +7,15 @@ use std::sync::atomic::Ordering;
 use rusqlite::Connection;
 
 use super::{Attempt, SqlCommit, Writer, temporary_loss};
-use crate::cancellation::CancelToken;
-use crate::client_transaction::Savepoints;
 use crate::failure::Failure;
+use crate::guard::cancellation::CancelToken;
+use crate::guard::run_time::RunTime;
 use crate::program::Segment;
-use crate::run_time::RunTime;
 use crate::session::control::BeginMode;
 use crate::session::progress::{Progress, SessionState, Stop};
 use crate::session::run::{ConnectionKind, Run};
 use crate::session::step::StepError;
+use crate::statement::client_transaction::Savepoints;
 use crate::statement::writes_blocked;
 
 impl Writer {

@@ -8,10 +8,10 @@ use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
-use crate::settings::RequestPragmas;
-use crate::splitter::split_statements;
+use crate::statement::settings::RequestPragmas;
 use crate::statement::{Executor, TextPosition};
-use crate::tokens::{self, Keyword, Token, Tokens};
+use crate::text::splitter::split_statements;
+use crate::text::tokens::{self, Keyword, Token, Tokens};
 use crate::values::{Outcome, Reply, StatementResult};
 
 /// One run of a request of rqlite's API.

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use crate::counters::ChangeCounters;
 use crate::session::run::AbortedSteps;
 use crate::session::step::StepOutcome;
+use crate::statement::counters::ChangeCounters;
 use crate::values::{Outcome, Reply};
 
 /// The work to skip after one abort, with its recorded results.

@@ -8,15 +8,15 @@ use super::{
     Attempt, BatchResult, Import, Member, Parts, SqlBatch, SqlCommit, Writer, cancelled_reply,
     import, reject_request, scope_of, temporary_loss,
 };
-use crate::authorizer::Mode;
-use crate::cancellation::{CancelToken, Transition};
-use crate::counters::CounterTracker;
 use crate::failure::{Failure, NO_SPACE, explain_full};
+use crate::guard::authorizer::Mode;
+use crate::guard::cancellation::{CancelToken, Transition};
+use crate::guard::run_time::time_limit_exceeded;
 use crate::program::{Program, RqliteProgram};
-use crate::run_time::time_limit_exceeded;
-use crate::tokens::{self, Keyword};
+use crate::statement::counters::CounterTracker;
+use crate::statement::{parameters, temporary};
+use crate::text::tokens::{self, Keyword};
 use crate::values::{Outcome, Reply, Statement, StatementResult};
-use crate::{parameters, temporary};
 use wallaby_pages::CommitDecision;
 
 impl Writer {

@@ -1,0 +1,190 @@
+//! Copies selected tables from a SQLite file into the live database, one row at a time.
+
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, ffi};
+
+use crate::dump::{self, Object, Sink};
+use crate::failure::Failure;
+use crate::functions::extensions::Extensions;
+use crate::guard::authorizer::Mode;
+use crate::guard::patterns::Lengths;
+use crate::load::validate::{ValidationError, from_database_error};
+use crate::raw::Prepared;
+use crate::schema::{each_row, identifier, prepare};
+use crate::statement::Executor;
+use crate::statement::control::ParsedSchema;
+use crate::text::tokens;
+
+/// Selected tables of a SQLite file that passed [`validate`](crate::load::validate()).
+#[derive(Debug)]
+pub struct Tables {
+    path: PathBuf,
+    names: Vec<String>,
+    may_replace: bool,
+    extensions: Extensions,
+}
+
+impl Tables {
+    /// Selects tables by name. Unless `may_replace` is set, their load fails if one already exists.
+    ///
+    /// # Errors
+    ///
+    /// `NoSuchTable` if the file lacks a selected table; `Corrupt` or `Internal` if its schema
+    /// cannot be read.
+    pub fn select(
+        path: &Path,
+        names: &[String],
+        may_replace: bool,
+        extensions: &Extensions,
+    ) -> Result<Self, ValidationError> {
+        let mut tables = Object::all(&dump::open(path, extensions).map_err(from_database_error)?)?;
+        tables.retain(Object::is_user_table);
+        let is_missing = |name: &&String| !tables.iter().any(|table| table.is_named(name));
+        if let Some(missing) = names.iter().find(is_missing) {
+            let names = tables.iter().map(|table| table.display_name().into_owned());
+            let mut available: Vec<_> = names.collect();
+            available.sort();
+            let name = missing.clone();
+            return Err(ValidationError::NoSuchTable { name, available });
+        }
+        Ok(Self {
+            path: path.to_owned(),
+            names: names.to_owned(),
+            may_replace,
+            extensions: extensions.clone(),
+        })
+    }
+
+    /// Copies the tables with their indexes and triggers, within the open transaction of a
+    /// connection that does not enforce foreign keys. Virtual tables are copied through their
+    /// shadow tables.
+    pub(crate) fn copy(
+        &self,
+        connection: &Connection,
+        executor: &mut Executor,
+    ) -> Result<(), Failure> {
+        let source = dump::open(&self.path, &self.extensions);
+        let source = source.map_err(|error| Failure::new(ffi::SQLITE_IOERR, error.to_string()))?;
+        let mut target = Target {
+            connection,
+            executor,
+            has_patterns: false,
+        };
+        let mut existing = Object::all(connection)?;
+        existing.retain(|object| object.is_user_table() && self.includes(object));
+        if let Some(table) = existing.first().filter(|_| !self.may_replace) {
+            let name = table.display_name();
+            let message =
+                format!("table {name} already exists, and replacing it was not requested");
+            return Err(Failure::new(ffi::SQLITE_ERROR, message));
+        }
+        // Newest first: opening a virtual table may require an older table.
+        for table in existing.iter().rev() {
+            let name = identifier(&table.display_name());
+            target.statement(format!("DROP TABLE IF EXISTS {name}").as_bytes())?;
+        }
+        dump::export(&source, &self.names, &mut target)
+    }
+
+    /// The names of the selected tables.
+    pub(crate) fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    fn includes(&self, table: &Object) -> bool {
+        self.names.iter().any(|name| table.is_named(name))
+    }
+
+    /// Rebuilds each full-text index that was copied without its content table, or vice versa.
+    /// Returns notices for the client.
+    pub(crate) fn rebuild_text_indexes(
+        &self,
+        connection: &Connection,
+    ) -> Result<Vec<String>, Failure> {
+        let objects = Object::all(connection)?;
+        let mut notices = Vec::new();
+        for index in &objects {
+            let content = index.external_content(&objects);
+            if content.is_some_and(|content| self.includes(content) != self.includes(index)) {
+                prepare(connection, index.command("rebuild"))?.step()?;
+                let name = index.display_name();
+                notices.push(format!("the full-text index {name} was rebuilt"));
+            }
+        }
+        Ok(notices)
+    }
+}
+
+struct Target<'a> {
+    connection: &'a Connection,
+    executor: &'a mut Executor,
+    /// Whether a definition that has been copied may use LIKE or GLOB.
+    has_patterns: bool,
+}
+
+impl Target<'_> {
+    /// Calls `run` for the statement `sql`, and again for each limit that it may exceed.
+    fn attempt(
+        &mut self,
+        sql: &str,
+        is_definition: bool,
+        mut run: impl FnMut() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let connection = self.connection;
+        let executor = &mut *self.executor;
+        let limits = executor.limits;
+        let mut lengths = Lengths::standard(&limits);
+        executor.control.open_savepoint()?;
+        loop {
+            // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
+            executor.guard.set_running(Mode::Write);
+            let Err(failure) = lengths.apply(connection, &limits, &mut run) else {
+                return executor.control.release_savepoint();
+            };
+            lengths = lengths.after(&limits, failure, sql, || is_definition)?;
+            if is_definition {
+                executor.control.parsed_schema = ParsedSchema::Changed;
+            }
+            executor.control.restart_statement(connection)?;
+            executor.reload_schema(connection)?;
+        }
+    }
+}
+
+impl Sink for Target<'_> {
+    type Error = Failure;
+    const IS_LIVE: bool = true;
+
+    fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
+        let connection = self.connection;
+        let run = || each_row(connection, sql, |_| Ok(()));
+        let sql = String::from_utf8_lossy(sql);
+        self.has_patterns |= tokens::has_pattern(&sql);
+        self.attempt(&sql, true, run)?;
+        self.executor.control.parsed_schema = ParsedSchema::Changed;
+        Ok(())
+    }
+
+    fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
+        let values = format!("{})", vec!["?"; rows.column_count()].join(","));
+        self.executor.guard.set_running(Mode::Write);
+        let mut insert = prepare(self.connection, [insert, values.as_bytes()].concat())?;
+        let limits = self.executor.limits;
+        while rows.step()? {
+            let mut copy = || {
+                let bound = (0..rows.column_count())
+                    .try_for_each(|column| insert.bind(column + 1, &rows.value(column)));
+                let inserted = bound.and_then(|()| insert.step());
+                insert.reset();
+                inserted.map(drop)
+            };
+            if self.has_patterns {
+                self.attempt("", false, copy)?;
+            } else {
+                Lengths::for_copying(&limits).apply(self.connection, &limits, &mut copy)?;
+            }
+        }
+        Ok(())
+    }
+}
