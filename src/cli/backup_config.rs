@@ -23,7 +23,7 @@ use serde_json::Value;
 use wallaby_archive::BackupAddress;
 use wallaby_ops::AutoBackupOptions;
 use wallaby_ops::env_vars::{self, Syntax};
-use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_runtime::config::unknown_field::UnknownField;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 use crate::cli::flag_values::{DurationError, parse_duration};

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use wallaby_archive::redact;
-use wallaby_runtime::health_report::{BackupSetting, BackupSettings};
+use wallaby_runtime::health::report::{BackupSetting, BackupSettings};
 
 /// The value of `-archive` and `-auto-backup` that disables the backup deliberately.
 pub(crate) const OFF: &str = "off";

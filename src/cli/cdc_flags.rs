@@ -2,7 +2,7 @@
 
 use wallaby_http::encoding::duration;
 use wallaby_ops::WebhookOptions;
-use wallaby_runtime::changes::{ChangeOptions, Retention};
+use wallaby_runtime::requests::changes::{ChangeOptions, Retention};
 
 use crate::cli::config_error::{ConfigError, check_range};
 use crate::cli::flag_values::{parse_long_duration, parse_size};

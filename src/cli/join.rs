@@ -16,8 +16,8 @@ use base64::engine::general_purpose::STANDARD;
 use wallaby_host::HostConfig;
 use wallaby_replica::has_joined;
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::bootstrap::{Discovery, DiscoveryResult};
+use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult};
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// No `-join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -12,8 +12,8 @@ use serde_json::json;
 
 use wallaby_http::Report;
 use wallaby_replica::Database;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::Count;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::status::counters::Count;
 
 /// The writer for the log. Each call of `write` must pass whole lines.
 pub(crate) struct Stderr;

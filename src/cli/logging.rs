@@ -45,7 +45,10 @@ pub(crate) fn start(options: LogOptions) {
     // peer becomes unreachable or the leader changes.
     let default = Targets::new()
         .with_default(level)
-        .with_target(wallaby_runtime::audit::AUDIT_TARGET, LevelFilter::INFO)
+        .with_target(
+            wallaby_runtime::auth::audit::AUDIT_TARGET,
+            LevelFilter::INFO,
+        )
         .with_target("openraft", raft)
         .with_target("fuser", LevelFilter::ERROR)
         .with_targets(NOISY_TARGETS.map(|target| (target, noisy_level)))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wallaby_runtime::session::TransactionLimits;
+use wallaby_runtime::requests::session::TransactionLimits;
 
 use crate::cli::config_error::{ConfigError, check_duration, check_range};
 use crate::cli::flag_values::parse_duration;

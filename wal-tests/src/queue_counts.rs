@@ -1,6 +1,6 @@
 //! Counters that show whether a run with faults has exercised the queue of pending commits.
 
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// The counters of one process, or their sums over several.
 #[derive(Clone, Copy, Debug, Default)]

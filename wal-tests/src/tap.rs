@@ -37,7 +37,7 @@ pub enum Direction {
 pub struct InterceptedFrame<'a> {
     /// The direction of the frame.
     pub direction: Direction,
-    /// The kind of the request or stream. See `Kind` in `src/replication/runtime/call.rs`.
+    /// The kind of the request or stream. See `Kind` in `src/replication/runtime/peers/call.rs`.
     pub kind: u8,
     /// The number of earlier frames in the same direction on this stream.
     pub number: usize,

@@ -10,7 +10,7 @@ use wallaby_http::hrana::cursor::Entries;
 use wallaby_http::hrana::plan::Plan;
 use wallaby_http::hrana::request::Pipeline;
 use wallaby_http::hrana::response::{self, Continuation};
-use wallaby_runtime::session::Session;
+use wallaby_runtime::requests::session::Session;
 use wallaby_sql::{
     Column, Description, ErrorCode, Execution, Step, StepAction, StepError, StepOutcome,
     StepResult, Term, Value,

@@ -23,14 +23,14 @@ use wallaby_mutants::Bug;
 use wallaby_raft_log::{
     LeaderId, Member, Payload, ProposalResponder, Role, StoredMembership, TypeConfig, log_id_of,
 };
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;
-use wallaby_runtime::events::EventKind;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
+use wallaby_runtime::status::events::EventKind;
 use wallaby_runtime::status::{MemberRole, MemberStatus};
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::applied_state::AppliedStateTracker;
 use wallaby_store::members::MembershipView;
 use wallaby_store::open::Store;

@@ -15,7 +15,7 @@ use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::disk_space::{BlockedOperation, DiskSpace, reserve};
 use wallaby_store::open::Store;
 use wallaby_store::watches::Watches;

@@ -43,7 +43,7 @@ use wallaby_raft_log::{LeaderId, ProposalResponder, TypeConfig};
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::apply::StateMachine;
 use wallaby_store::open::Store;
 use wallaby_store::proposer::Leadership;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::consensus::Consensus;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::status::MemberStatus;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::TransportError;
 
 /// Repeats the handshakes until the replica closes.

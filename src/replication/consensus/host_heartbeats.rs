@@ -20,10 +20,10 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::liveness::{Claim, Liveness, Verdict};
 use crate::peers::quorum::Quorum;
-use wallaby_runtime::call::Rejection;
-use wallaby_runtime::message::{decode, encode};
+use wallaby_runtime::peers::call::Rejection;
+use wallaby_runtime::peers::message::{decode, encode};
 use wallaby_runtime::tasks::Tasks;
-use wallaby_runtime::timers::wait_for_multiple;
+use wallaby_runtime::tasks::timers::wait_for_multiple;
 use wallaby_transport::{
     BoxFuture, FrameReader, FrameWriter, GroupId, Handler, Peer, PeerReplica, Priority,
 };

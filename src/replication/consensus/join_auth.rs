@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::auth::{Credentials, Permission};
-use wallaby_runtime::authorizer::Authorizer;
 
 /// Asks whether a node runs with `-auth`.
 #[derive(serde::Deserialize, serde::Serialize)]

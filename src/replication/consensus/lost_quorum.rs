@@ -11,10 +11,10 @@ use futures_util::future::join_all;
 use crate::consensus::Consensus;
 use crate::peers::wire::Greeting;
 use crate::progress::{MembersProgress, ProgressRequest};
-use wallaby_runtime::call::call;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::peers::call::call;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::{Endpoint, Peer, TransportError};
 
 /// Records that a node runs under this name, and so that any other member of that name is wiped.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::raft::Raft;
-use wallaby_runtime::call::call;
+use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
 
 /// Requests the match index of the member with this Raft ID. Only a leader knows it.

@@ -7,10 +7,10 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::events::EventKind;
+use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::status::events::EventKind;
+use wallaby_runtime::tasks::timers::Timer;
 
 /// While this node is the leader, logs the peers that do not acknowledge heartbeats.
 pub(crate) async fn watch_peers(

@@ -16,10 +16,10 @@ use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
 use crate::raft::Raft;
 use wallaby_raft_log::Role;
-use wallaby_runtime::checks::Check;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::health::checks::Check;
 use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 
 /// Reaps unresponsive members whenever this node is the leader. Returns at once if reaping is
 /// disabled. `remove` gets a Raft ID, and returns whether it has removed that member.

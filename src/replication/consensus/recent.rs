@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
-use wallaby_runtime::call::{Call, call};
-use wallaby_runtime::events::{Event, Events};
+use wallaby_runtime::peers::call::{Call, call};
 use wallaby_runtime::request;
+use wallaby_runtime::status::events::{Event, Events};
 use wallaby_runtime::tasks::Tasks;
 use wallaby_store::applied_state::AppliedStateTracker;
 

@@ -19,9 +19,9 @@ use futures_util::stream::FuturesUnordered;
 
 use crate::match_index::MatchIndexRequest;
 use wallaby_pages::{CheckpointRecord, StartLock};
-use wallaby_runtime::call::call;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
+use wallaby_runtime::peers::call::call;
 use wallaby_store::member_list::MemberList;
 use wallaby_transport::Endpoint;
 

@@ -21,9 +21,9 @@ use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::progress::MembersProgress;
 use crate::raft::membership;
-use wallaby_runtime::call::call;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
 use wallaby_store::members::is_quorum;
 

@@ -23,7 +23,7 @@ use crate::peers::quorum::{Quorum, QuorumError, Round};
 use crate::raft::Raft;
 use wallaby_mutants::Bug;
 use wallaby_raft_log::{TypeConfig, position_of};
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_runtime::tasks::Tasks;
 use wallaby_wal::Position;
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::bootstrap::{Discovery, DiscoveryResult};
 use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult};
 
 /// The settings for finding and joining a cluster.
 pub struct ClusterSearch {

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use crate::consensus::Consensus;
 use crate::membership::Membership;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_transport::{DialerRole, Endpoint, MisdirectedDial};
 
 /// Listens for the voters of a cluster that has a member at this node's address.

@@ -28,7 +28,7 @@ use wallaby_consensus::recent::{EventsRequest, SamplesRequest};
 use wallaby_consensus::remains::RemainsRequest;
 use wallaby_consensus::resignation::SyncTimeRequest;
 use wallaby_consensus::rollback::{HasCommitRequest, LogEndRequest};
-use wallaby_runtime::call::{Call, CallError, Kind, Request};
+use wallaby_runtime::peers::call::{Call, CallError, Kind, Request};
 use wallaby_store::identity::Identity;
 use wallaby_store::manifest::Manifest;
 use wallaby_store::repair::{AppliedIndexRequest, MissingPagesRequest, PagesRequest};

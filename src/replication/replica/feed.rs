@@ -19,11 +19,11 @@ use std::sync::Arc;
 
 use wallaby_consensus::Consensus;
 use wallaby_raft_log::log::Log;
-use wallaby_runtime::changes::FeedPosition;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::consumers::Consumers;
 use wallaby_runtime::environment::Environment;
-use wallaby_runtime::pool::Share;
+use wallaby_runtime::memory::pool::Share;
+use wallaby_runtime::requests::changes::FeedPosition;
+use wallaby_runtime::requests::consumers::Consumers;
 use wallaby_store::applied_state::AppliedStateTracker;
 use wallaby_store::disk_space::DiskSpace;
 use wallaby_store::hash_chain::HashChain;

@@ -10,8 +10,8 @@ use tokio::sync::{Notify, watch};
 
 use wallaby_mount_protocol::{CommandState, MountId, Report};
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 use wallaby_wal::MountLease;
 
 /// The connected mounts, and what the rest of the replica must know about them.
@@ -418,7 +418,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use wallaby_runtime::authorizer::Authorizer;
+    use wallaby_runtime::auth::authorizer::Authorizer;
     use wallaby_runtime::memory::MemoryLimit;
 
     /// A mount of release 0.3 asks for the lease on its only connection, and never reports.

@@ -39,12 +39,13 @@ use wallaby_mutants::Bug;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{ProposalResponder, log_id_of, position_of};
 use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::auth::client;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::requests::active_requests;
 use wallaby_runtime::requests::{
     Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse,
 };
-use wallaby_runtime::{active_requests, client};
 use wallaby_sql::{CancelToken, HeldReader, Program, Reply};
 use wallaby_store::applied_state::AppliedStateTracker;
 use wallaby_store::disk_space::DiskSpace;

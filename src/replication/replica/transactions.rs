@@ -17,15 +17,15 @@ use crate::restore::Restore;
 use crate::settings_leader::SettingsLeader;
 use wallaby_consensus::Consensus;
 use wallaby_mutants::Bug;
-use wallaby_runtime::active_requests;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::disk_health::DiskHealth;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::health::disk::DiskHealth;
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::session::{TransactionHandle, TransactionId};
 use wallaby_runtime::requests::{LeaderError, RequestError};
-use wallaby_runtime::session::{TransactionHandle, TransactionId};
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::{
     ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment, StepError, Stop,
 };

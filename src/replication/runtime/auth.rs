@@ -4,6 +4,11 @@
 //! its own credential store. A permission revoked on the leader therefore takes effect even if a
 //! follower still grants it.
 
+pub mod audit;
+pub mod authorizer;
+pub mod client;
+pub mod logins;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -286,8 +291,8 @@ pub trait CredentialStore: fmt::Debug + Send + Sync {
         SessionOptions::default()
     }
 
-    /// The user's own [`hold_timeout`](crate::session::TransactionLimits::hold_timeout), if it has
-    /// one.
+    /// The user's own [`hold_timeout`](crate::requests::session::TransactionLimits::hold_timeout),
+    /// if it has one.
     fn hold_limit(&self, _username: Option<&str>) -> Option<Duration> {
         None
     }

@@ -1,16 +1,19 @@
 //! The configuration of a database, with its defaults and validation.
 
+pub mod bootstrap;
+pub mod unknown_field;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::Credentials;
-use crate::bootstrap::{Discovery, Recovery};
-use crate::changes::ChangeOptions;
+use crate::config::bootstrap::{Discovery, Recovery};
 use crate::error::Error;
-use crate::health_report::BackupSettings;
+use crate::health::report::BackupSettings;
 use crate::memory::MemoryLimit;
-use crate::session::TransactionLimits;
+use crate::requests::changes::ChangeOptions;
+use crate::requests::session::TransactionLimits;
 use wallaby_raft_log::log::{Files, LogOptions};
 use wallaby_sql::{Extensions, Limits};
 use wallaby_wal::PageSize;

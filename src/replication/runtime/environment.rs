@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::authorizer::Authorizer;
-use crate::budgets::Budgets;
+use crate::auth::authorizer::Authorizer;
 use crate::config::DatabaseConfig;
-use crate::counters::{Counters, NodeCounter};
 use crate::health::Health;
+use crate::memory::budgets::Budgets;
+use crate::status::counters::{Counters, NodeCounter};
 use crate::tasks::Tasks;
 use wallaby_transport::Endpoint;
 

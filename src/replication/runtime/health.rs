@@ -3,18 +3,27 @@
 //! A replica that fails is closed and reopened, and each opening has a [`Health`] of its own. The
 //! slot that holds it fails only if reopening cannot help. Removal from the cluster is no failure.
 
+pub mod checks;
+pub mod disk;
+pub mod host;
+mod incidents;
+pub mod outcomes;
+pub mod promises;
+pub mod report;
+pub mod reported;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
 use tracing::span::{EnteredSpan, Span};
 
-use crate::disk_health::DiskHealth;
-use crate::host_health::HostHealth;
-use crate::incidents::Incidents;
-use crate::outcomes::Outcomes;
-use crate::reported::Reported;
-use crate::timers::Timers;
+use crate::health::disk::DiskHealth;
+use crate::health::host::HostHealth;
+use crate::health::incidents::Incidents;
+use crate::health::outcomes::Outcomes;
+use crate::health::reported::Reported;
+use crate::tasks::timers::Timers;
 use wallaby_pages::Tenant;
 
 /// The service state of a slot or of one opening of its replica. Everything except the failure

@@ -1,42 +1,24 @@
-//! What all parts of a node share: tasks and timers, the memory ledger, users and the audit log,
-//! counters and health, and the types of configuration, requests, errors and status.
+//! What all parts of a node share.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `environment` | what the parts of a replica are built with |
+//! | `config`, `error` | the configuration of a database; the errors that stop a node |
+//! | `requests` | the requests of clients, their sessions, and their responses |
+//! | `auth` | users, permissions, logins and the audit log |
+//! | `peers` | requests between nodes, and their encoding |
+//! | `tasks` | background tasks, timers and blocking work |
+//! | `memory` | the ledger that divides `-memory-limit`, and its budgets |
+//! | `health` | the checks and promises of the status, and their evidence |
+//! | `status` | what a node reports: its state, counters and events |
 
-pub mod active_requests;
-pub mod audit;
 pub mod auth;
-pub mod authorizer;
-pub mod blocking;
-pub mod bootstrap;
-pub mod bounded_queue;
-pub mod budgets;
-pub mod call;
-pub mod changes;
-pub mod checks;
-pub mod client;
 pub mod config;
-pub mod consumers;
-pub mod counters;
-pub mod disk_health;
 pub mod environment;
 pub mod error;
-pub mod events;
 pub mod health;
-pub mod health_report;
-pub mod host_health;
-pub mod idempotency_key;
-pub mod incidents;
-pub mod logins;
 pub mod memory;
-pub mod message;
-pub mod mounts;
-pub mod outcomes;
-pub mod pool;
-pub mod promises;
-pub mod reported;
+pub mod peers;
 pub mod requests;
-pub mod sampled;
-pub mod session;
 pub mod status;
 pub mod tasks;
-pub mod timers;
-pub mod unknown_field;

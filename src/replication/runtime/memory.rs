@@ -14,6 +14,10 @@
 //! | connections, request bodies, responses and feeds | `http/server`, by user |
 //! | queued writes, and the other fields of `Budgets` | a `Share` of `pool.rs`, or turns |
 
+pub mod bounded_queue;
+pub mod budgets;
+pub mod pool;
+
 use wallaby_pages::SpillUsage;
 use wallaby_raft_log::log::INDEX_ENTRY_BYTES;
 

@@ -1,11 +1,17 @@
 //! Client requests, their responses, and their errors.
 
+pub mod active_requests;
+pub mod changes;
+pub mod consumers;
+pub mod idempotency_key;
+pub mod session;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Credentials;
-use crate::idempotency_key::IdempotencyKey;
+use crate::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::{Program, Reply, StepError};
 
 /// The consistency level of a read.
@@ -199,7 +205,7 @@ pub struct LoadOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::message::encode;
+    use crate::peers::message::encode;
 
     /// A node that took one variant for another could repeat a write that has committed.
     #[test]

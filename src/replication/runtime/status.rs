@@ -1,5 +1,9 @@
 //! Status types that describe a node and the other cluster members.
 
+pub mod counters;
+pub mod events;
+pub mod mounts;
+
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
@@ -7,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use crate::counters::Count;
+use crate::status::counters::Count;
 use wallaby_sql::ReadersLoad;
 
 /// A member's role in the cluster.

@@ -1,5 +1,9 @@
 //! Gives every background task an owner that stops it.
 
+pub mod blocking;
+pub mod sampled;
+pub mod timers;
+
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -132,7 +136,7 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
-    use crate::blocking::blocking;
+    use crate::tasks::blocking::blocking;
 
     #[tokio::test]
     async fn closing_waits_for_the_blocking_work_of_a_stopped_task() {

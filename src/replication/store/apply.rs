@@ -46,13 +46,13 @@ use wallaby_raft_log::{
     Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id_of,
     position_of,
 };
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;
-use wallaby_runtime::events::EventKind;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
+use wallaby_runtime::status::events::EventKind;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_wal::{Delta, FenceDecision, Position};
 
 /// The snapshot handle that openraft passes to and from the state machine.

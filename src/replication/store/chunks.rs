@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 
 use crate::snapshot::PageImage;
 use wallaby_pages::SpooledBytes;
-use wallaby_runtime::blocking::blocking_in_place;
+use wallaby_runtime::tasks::blocking::blocking_in_place;
 use wallaby_wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
 
 /// The chunks received so far, in order.

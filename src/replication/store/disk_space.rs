@@ -25,14 +25,14 @@ use crate::reservation::{FreeSpace, Reservation, Reservations};
 use wallaby_pages::{DiskTarget, StartLock, disk_call};
 use wallaby_raft_log::Entry;
 use wallaby_raft_log::log::Log;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::budgets::DiskClaims;
-use wallaby_runtime::checks::Problem;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::Error;
-use wallaby_runtime::pool::Share;
-use wallaby_runtime::sampled::Sampled;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::memory::budgets::DiskClaims;
+use wallaby_runtime::memory::pool::Share;
+use wallaby_runtime::tasks::blocking::blocking;
+use wallaby_runtime::tasks::sampled::Sampled;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_wal::{PageCount, PageSize};
 
 /// The state of this node's data and log disks.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wallaby_pages::{DiskTarget, PendingCall};
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::disk_health::{DiskHealth, Verdict};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::disk::{DiskHealth, Verdict};
 
 /// How long each pending call has been observed. Ages grow by one interval per observation and not
 /// with the clock, so that a process that was paused does not blame its disk.

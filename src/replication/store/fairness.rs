@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use wallaby_runtime::client::{ClientKey, UserKey};
+use wallaby_runtime::auth::client::{ClientKey, UserKey};
 
 /// How long each client has recently occupied the writer.
 #[derive(Default)]

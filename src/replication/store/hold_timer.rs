@@ -9,7 +9,7 @@
 use std::mem::take;
 use std::time::Duration;
 
-use wallaby_runtime::session::TransactionLimits;
+use wallaby_runtime::requests::session::TransactionLimits;
 
 /// The limit that a transaction has exceeded. The text lacks its subject, the transaction.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]

@@ -25,7 +25,7 @@ use crate::promise::{Discard, Promise, ProposalOutcome};
 use wallaby_mutants::Bug;
 use wallaby_pages::{PendingDecision, Wait};
 use wallaby_raft_log::LeaderId;
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_wal::{DeltaHeader, Position};
 
 /// How far a chunked proposal has come.

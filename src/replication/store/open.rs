@@ -25,10 +25,10 @@ use crate::writer_thread::setup::WriterSetup;
 use crate::writer_thread::{Job, JobChannel, WriterHandle};
 use wallaby_pages::{ConnectionRole, DatabaseOptions, StartLock, Tenant, heap_bytes_max};
 use wallaby_raft_log::log::Log;
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{Limits, ReaderThreads, ReadersOptions, Statistics, WriterOptions};
 
 /// What a store borrows from its slot and its host, which keep it across a reopening.

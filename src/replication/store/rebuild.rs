@@ -35,9 +35,9 @@ use crate::identity::{Identity, random_u64, write_durably};
 use crate::member_list::MemberList;
 use crate::recovery::is_log_lost;
 use wallaby_raft_log::log::LogError;
-use wallaby_runtime::blocking::blocking_in_place;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use wallaby_runtime::error::Error;
+use wallaby_runtime::tasks::blocking::blocking_in_place;
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
 pub fn is_corruption(error: &Error) -> bool {

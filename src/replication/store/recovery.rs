@@ -30,9 +30,9 @@ use wallaby_pages::{Directory, DiskTarget, disk_call};
 use wallaby_raft_log::codec::{decode_membership, encode_membership};
 use wallaby_raft_log::log::{Files, Log, LogError, LogIdentity, RealFiles, SegmentName};
 use wallaby_raft_log::{StoredMembership, Vote, log_id_of, position_of};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::config::{CloseMode, DatabaseConfig, MembershipPolicy};
 use wallaby_runtime::error::{Error, REBUILD};
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_wal::{ClusterId, DatabaseHash, DeltaHeader, Fence, PageNumber, Position};
 
 /// The state from which a node starts.

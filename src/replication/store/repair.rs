@@ -22,12 +22,12 @@ use wallaby_pages::{
     CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,
 };
 use wallaby_raft_log::log::Log;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::call::{Blob, CallError, call};
 use wallaby_runtime::config::DatabaseConfig;
+use wallaby_runtime::peers::call::{Blob, CallError, call};
 use wallaby_runtime::request;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::status::RepairStatus;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::Endpoint;
 use wallaby_wal::{PageHash, PageNumber, PageSize};
 

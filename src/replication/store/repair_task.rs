@@ -10,8 +10,8 @@ use crate::repair::{BACKOFF_MIN, PAGES_PER_REQUEST_MAX, REPAIR_REQUEST_TIMEOUT, 
 use crate::scrub_files::{clear_finding, record_finding};
 use crate::writer_thread::{Job, WriterHandle};
 use wallaby_pages::{CorruptPage, PageCheck, PageLocation};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// Repairs corrupt pages as they are reported, while the replica is open.
 pub async fn run(

@@ -45,10 +45,10 @@ use wallaby_mutants::Bug;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_runtime::config::{CloseMode, DatabaseConfig};
 use wallaby_runtime::error::Error;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
-use wallaby_runtime::pool::Pool;
+use wallaby_runtime::memory::pool::Pool;
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::session::TransactionId;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::session::TransactionId;
 use wallaby_sql::{ReplayMode, Reply, Segment, StatementResult, StepError, Stop};
 use wallaby_wal::Settings;
 

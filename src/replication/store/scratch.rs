@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 
 use crate::identity::random_u64;
 use wallaby_pages::{DiskTarget, disk_call};
-use wallaby_runtime::blocking::blocking_in_place;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::blocking::blocking_in_place;
 
 /// The path of a temporary file. Dropping it deletes the file and its SQLite journal, WAL and
 /// shared-memory files.

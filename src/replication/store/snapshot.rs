@@ -15,7 +15,7 @@ use crate::applied_state::AppliedLogState;
 use crate::manifest::Manifest;
 use crate::settings::SettingsStore;
 use wallaby_pages::{DatabaseSnapshot, RepairState};
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_wal::{
     DatabaseHash, PageCount, PageHash, PageNumber, PageSize, Settings, VersionVector,
 };

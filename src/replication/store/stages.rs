@@ -6,7 +6,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use crate::traced::TracedBatches;
 use wallaby_runtime::counted;
-use wallaby_runtime::counters::{Count, Counters};
+use wallaby_runtime::status::counters::{Count, Counters};
 use wallaby_wal::Position;
 
 counted! {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::stages::Stage;
-use wallaby_runtime::bounded_queue::BoundedQueue;
+use wallaby_runtime::memory::bounded_queue::BoundedQueue;
 use wallaby_transport::GroupId;
 use wallaby_wal::Position;
 

@@ -17,11 +17,11 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 
 use crate::transactions::{ReaderSlot, Transactions};
-use wallaby_runtime::active_requests::ActiveRequestReport;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::{self, Client, ClientKey};
+use wallaby_runtime::auth::client::{self, Client, ClientKey};
 use wallaby_runtime::requests::LeaderError;
-use wallaby_runtime::session::{TransactionId, TransactionOwner};
+use wallaby_runtime::requests::active_requests::ActiveRequestReport;
+use wallaby_runtime::requests::session::{TransactionId, TransactionOwner};
 use wallaby_sql::{CancelToken, ErrorCode, HeldReader, Progress, Segment, StepError};
 use wallaby_wal::Position;
 

@@ -10,11 +10,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::fairness::largest_holder;
 use crate::transaction::{Ending, HELD_MEMORY, Location, Transaction, lost, revoked, timed_out};
-use wallaby_runtime::client::ClientKey;
-use wallaby_runtime::counters::{Counters, NodeCounter};
-use wallaby_runtime::pool::Share;
+use wallaby_runtime::auth::client::ClientKey;
+use wallaby_runtime::memory::pool::Share;
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::session::{TransactionId, TransactionLimits, TransactionOwner};
+use wallaby_runtime::requests::session::{TransactionId, TransactionLimits, TransactionOwner};
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::{ErrorCode, HeldReader};
 
 /// The transactions of one node.
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn reader_is_rolled_back_when_the_wal_outgrows_its_limit() {
-        let idle_heap = wallaby_runtime::pool::Pool::default().share();
+        let idle_heap = wallaby_runtime::memory::pool::Pool::default().share();
         let transactions =
             Transactions::new(TransactionLimits::default(), &Arc::default(), idle_heap);
         let insert = |id, location| {

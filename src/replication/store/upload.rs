@@ -14,9 +14,9 @@ use flate2::read::MultiGzDecoder;
 use crate::disk_space::{reserve, upload_reserve};
 use crate::scratch::{Scratch, check_space_with_reserve};
 use wallaby_pages::{TemporarySpace, Tenant};
-use wallaby_runtime::blocking::{blocking, blocking_in_place, isolated};
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::blocking::{blocking, blocking_in_place, isolated};
 use wallaby_sql::{CancelToken, MAGIC};
 
 /// The kind of uploaded data, detected from its first bytes.

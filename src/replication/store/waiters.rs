@@ -8,8 +8,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use wallaby_mutants::Bug;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_sql::{CancelToken, Reply};
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use wallaby_pages::Publisher;
 use wallaby_raft_log::StoredMembership;
-use wallaby_runtime::health_report::LoadProgress;
+use wallaby_runtime::health::report::LoadProgress;
 use wallaby_runtime::requests::RequestError;
 use wallaby_sql::Readers;
 use wallaby_wal::{DeltaHeader, Position};

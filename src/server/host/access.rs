@@ -20,10 +20,10 @@ use crate::record::DatabaseRecord;
 use scope::{Rejection, authorizer, check, now};
 use token::Token;
 pub use token::{TokenAccess, is_token};
+use wallaby_runtime::auth::authorizer::Authorizer;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::logins::LoginError;
 use wallaby_runtime::auth::{Credentials, SessionOptions, UserDatabases};
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::logins::LoginError;
 
 /// Logs clients in, and issues tokens.
 #[derive(Clone, Copy)]

@@ -32,9 +32,9 @@ use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
 use top::{ClusterStatistics, Gatherer};
 use wallaby_replica::Database;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::health_report::ClusterHealth;
+use wallaby_runtime::health::report::ClusterHealth;
 use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 use wallaby_transport::{BoxFuture, Endpoint, Peer};
 

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use crate::registry::Registry;
 use wallaby_replica::DISK_WATCH_INTERVAL;
-use wallaby_runtime::host_health::HostHealth;
+use wallaby_runtime::health::host::HostHealth;
 
 /// Owns the thread, and stops it when dropped.
 pub(crate) struct DiskWatch {

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use wallaby_replica::{ClaimedDirectory, Database, Resources, Slot};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 
 /// The slots of this host, by group. A group is listed from before its directory is claimed

@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use crate::config::HostConfig;
-use wallaby_runtime::budgets::{Budgets, DiskClaims};
 use wallaby_runtime::config::{CloseMode, DatabaseConfig, HealthScope, MembershipPolicy};
 use wallaby_runtime::memory;
-use wallaby_runtime::pool::Pool;
+use wallaby_runtime::memory::budgets::{Budgets, DiskClaims};
+use wallaby_runtime::memory::pool::Pool;
 
 /// Adapts the configuration of the default database to a named one, of which a node has hundreds
 /// open and thousands asleep. Smaller values of flags remain.

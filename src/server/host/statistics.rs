@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::Catalog;
 use crate::record::DatabaseId;
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::memory::MemoryLimit;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{StatementTotals, Statistics, StatisticsBudget};
 
 /// The databases whose statistics are wanted.

@@ -1,8 +1,8 @@
 //! Hrana, libSQL's protocol, in versions 1 to 3 as JSON over HTTP.
 //!
 //! A Hrana stream corresponds to one SQLite connection, and so to one
-//! [`wallaby_runtime::session::Session`]. The server keeps no table of streams: the client carries
-//! the session in a baton.
+//! [`wallaby_runtime::requests::session::Session`]. The server keeps no table of streams: the
+//! client carries the session in a baton.
 //!
 //! 1. [`request`] parses the body.
 //! 2. [`baton`] verifies the baton and restores the stream.

@@ -16,11 +16,11 @@ use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
 use ownership::{Decision, Label};
 use wallaby_replica::{BackupFormat, BackupRequest, Database};
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::health_report::BackupSetting;
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::report::BackupSetting;
+use wallaby_runtime::health::reported::Watchdog;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// The settings of the `-auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]

@@ -15,8 +15,8 @@ use wallaby_wal::{CatalogLocation, ClusterId, Settings};
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
 use wallaby_replica::{Content, Database, Upload};
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::reported::Watchdog;
 use wallaby_runtime::requests::RequestError;
 
 /// Where the database comes from.

@@ -29,7 +29,7 @@ use dns::{DnsDiscovery, RecordKind};
 pub use error::DiscoveryError;
 use registry::{Registry, Store};
 pub use report::Reporter;
-use wallaby_runtime::bootstrap::DiscoveryResult;
+use wallaby_runtime::config::bootstrap::DiscoveryResult;
 
 /// The discovery settings of a node.
 #[derive(Clone)]
@@ -110,7 +110,7 @@ impl Discovery {
     }
 }
 
-impl wallaby_runtime::bootstrap::Discovery for Discovery {
+impl wallaby_runtime::config::bootstrap::Discovery for Discovery {
     fn discover(
         &self,
         may_bootstrap: bool,

@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use wallaby_replica::Database;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::counters::NodeCounter;
 use wallaby_runtime::requests::SqlRequest;
+use wallaby_runtime::status::counters::NodeCounter;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{Program, RequestKind};
 
 /// The interval of each maintenance task; `None` disables the task.

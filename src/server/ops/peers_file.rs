@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use wallaby_runtime::bootstrap::{Recovery, RecoveryMember};
-use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_runtime::config::bootstrap::{Recovery, RecoveryMember};
+use wallaby_runtime::config::unknown_field::UnknownField;
 
 /// An unreadable or invalid `peers.json`.
 #[derive(Debug, thiserror::Error)]

@@ -30,7 +30,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use wallaby_replica::Database;
-use wallaby_runtime::counters::{Count, Counters};
+use wallaby_runtime::status::counters::{Count, Counters};
 
 pub use config::{WebhookConfigError, WebhookOptions};
 pub use endpoint::EndpointError;

@@ -1,6 +1,6 @@
 //! The logic of a consumer that mirrors the database from the change feed, without its transport.
 
-use wallaby_runtime::changes::FeedPosition;
+use wallaby_runtime::requests::changes::FeedPosition;
 use wallaby_sql::Change;
 
 use super::{Checked, Mirror};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use wallaby_replica::Database;
-use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::requests::active_requests::RequestInfo;
+use wallaby_runtime::requests::session::{Session, SessionRequest};
 use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
-use wallaby_runtime::session::{Session, SessionRequest};
 use wallaby_sql::{Program, RequestKind, Statement, Step};
 
 use super::{InProcessCluster, SharedNode, WAIT_TIMEOUT};

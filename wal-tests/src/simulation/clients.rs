@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{Freshness, Level, RequestError, SqlRequest, SqlResponse};
 use wallaby_sql::{
     Parameter, Program, RequestKind, RqliteProgram, Statement, StatementResult, Value,

@@ -9,13 +9,13 @@ use wallaby_archive::{Retention, Store};
 use wallaby_host::{DatabaseId, DatabaseRecord, Host, HostConfig, Location};
 use wallaby_ops::ArchiveOptions;
 use wallaby_replica::{Database, SessionResponse};
-use wallaby_runtime::changes::{
+use wallaby_runtime::requests::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
 };
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::requests::session::{SessionRequest, StaleSession};
 use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use wallaby_runtime::session::{SessionRequest, StaleSession};
 use wallaby_runtime::status::NodeStatus;
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_transport::ClusterKey;
 
 use super::disk::Disk;
@@ -97,7 +97,8 @@ impl Counts {
     fn add(&mut self, status: &NodeStatus, node: &Database) {
         let stage = |name| stage_count(status, name);
         let counters = node.counters().all();
-        let value = |counter| counters[wallaby_runtime::counters::Counted::index(counter)].value;
+        let value =
+            |counter| counters[wallaby_runtime::status::counters::Counted::index(counter)].value;
         self.installs += value(NodeCounter::SnapshotsInstalled);
         self.queues.add(value);
         self.cut_off += status.log_cut_off;
@@ -205,7 +206,8 @@ impl Cluster {
         options.database.log_tail_bytes = 64 << 10;
         // The log must hold what the operator writes between two uploads, or the archive has a gap.
         options.database.log_catch_up_bytes = if self.is_archived { 1 << 20 } else { 256 << 10 };
-        options.database.changes.retention = wallaby_runtime::changes::Retention::Bytes(256 << 10);
+        options.database.changes.retention =
+            wallaby_runtime::requests::changes::Retention::Bytes(256 << 10);
         options.database.is_archived = self.is_archived;
         options.database.checkpoint_wal_bytes = self.variation.checkpoint_bytes;
         options.database.scrub_interval = Duration::from_secs(3);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use wallaby_runtime::changes::{FeedError, Gone};
+use wallaby_runtime::requests::changes::{FeedError, Gone};
 
 use super::cluster::Cluster;
 use super::threads;

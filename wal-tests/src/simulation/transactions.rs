@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use wallaby_host::DatabaseId;
-use wallaby_runtime::session::Session;
+use wallaby_runtime::requests::session::Session;
 use wallaby_sql::{ErrorCode, Step, StepOutcome, StepResult, Value};
 
 use super::cluster::Cluster;

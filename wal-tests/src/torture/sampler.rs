@@ -7,7 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use serde_json::Value;
-use wallaby_runtime::counters::{Counted as _, NodeCounter};
+use wallaby_runtime::status::counters::{Counted as _, NodeCounter};
 
 use crate::client::Client;
 use crate::queue_counts::QueueCounts;

@@ -10,7 +10,7 @@ use wal_tests::subprocess::simulated;
 use wallaby_archive::{Retention, Store};
 use wallaby_host::HostConfig;
 use wallaby_ops::ArchiveOptions;
-use wallaby_runtime::checks::Check;
+use wallaby_runtime::health::checks::Check;
 
 /// The prices of S3 Standard in us-east-1, in dollars per request.
 const LIST_PRICE: f64 = 0.005 / 1000.0;

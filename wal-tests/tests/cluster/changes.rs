@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
-use wallaby_runtime::bootstrap::{Recovery, RecoveryMember};
-use wallaby_runtime::changes::{FeedError, FeedPosition, FeedStart, Gone};
+use wallaby_runtime::config::bootstrap::{Recovery, RecoveryMember};
 use wallaby_runtime::requests::SqlRequest;
+use wallaby_runtime::requests::changes::{FeedError, FeedPosition, FeedStart, Gone};
 use wallaby_sql::{RequestKind, RqliteProgram};
 
 use crate::fence::append_copies;

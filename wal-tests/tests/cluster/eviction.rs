@@ -6,7 +6,7 @@ use std::time::Duration;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wallaby_host::DatabaseId;
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::status::counters::NodeCounter;
 
 use crate::idle::counter;
 use crate::named::{create, write};

@@ -8,9 +8,9 @@ use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::subprocess::simulated;
 use wallaby_replica::Database;
-use wallaby_runtime::checks::{Check, Problem, Severity};
-use wallaby_runtime::health_report::{ClusterHealth, Finding};
-use wallaby_runtime::promises::{Promise, Verdict};
+use wallaby_runtime::health::checks::{Check, Problem, Severity};
+use wallaby_runtime::health::promises::{Promise, Verdict};
+use wallaby_runtime::health::report::{ClusterHealth, Finding};
 
 /// The simulated time within which every node knows of a change.
 const PROPAGATION: Duration = Duration::from_secs(3);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use wal_tests::in_process::{InProcessCluster, Pending, WAIT_TIMEOUT, request};
 use wal_tests::seed::{Random, seed};
 use wal_tests::subprocess::simulated;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
 use wallaby_sql::RequestKind;
 

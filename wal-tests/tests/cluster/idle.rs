@@ -6,7 +6,7 @@ use std::sync::Arc;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::simulation::disk::Disk;
 use wal_tests::subprocess::simulated;
-use wallaby_runtime::counters::{Counted as _, NodeCounter};
+use wallaby_runtime::status::counters::{Counted as _, NodeCounter};
 
 use crate::in_flight::fixture::three_nodes;
 

@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wallaby_host::Host;
+use wallaby_runtime::auth::logins::LoginError;
 use wallaby_runtime::auth::{CredentialStore, Credentials, PasswordCheck, Permission};
-use wallaby_runtime::logins::LoginError;
 
 const HASH_TIME: Duration = Duration::from_millis(25);
 const SECOND: Duration = Duration::from_secs(1);

@@ -9,8 +9,8 @@ use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::links::Rule;
 use wal_tests::simulation::threads::DiskSpeed;
 use wal_tests::subprocess::simulated;
-use wallaby_runtime::counters::NodeCounter;
 use wallaby_runtime::requests::{Level, RequestError};
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_sql::{ErrorCode, StatementResult};
 
 use crate::idempotency;

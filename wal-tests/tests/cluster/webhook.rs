@@ -9,8 +9,8 @@ use wal_tests::webhook::{Mode, Receiver};
 use wallaby_host::HostConfig;
 use wallaby_http::encoding::duration;
 use wallaby_ops::{Webhook, WebhookOptions};
-use wallaby_runtime::changes::Retention;
-use wallaby_runtime::checks::{Check, Problem, Severity};
+use wallaby_runtime::health::checks::{Check, Problem, Severity};
+use wallaby_runtime::requests::changes::Retention;
 
 /// Enough for an election. Waiting for one by polling would cost more CPU time.
 const FAILOVER: Duration = Duration::from_secs(6);

@@ -11,8 +11,8 @@ use wal_tests::links::{Path, Rule};
 use wal_tests::seed::{self, Random};
 use wal_tests::subprocess::simulated;
 use wallaby_host::HostConfig;
-use wallaby_runtime::counters::{Counted as _, NodeCounter};
 use wallaby_runtime::requests::Level;
+use wallaby_runtime::status::counters::{Counted as _, NodeCounter};
 use wallaby_transport::{Resolver, Sockets, SystemSockets};
 
 use crate::in_flight::catch_up::purge_eagerly;

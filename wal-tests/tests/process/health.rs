@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
-use wallaby_runtime::checks::Check;
+use wallaby_runtime::health::checks::Check;
 
 /// Sets or removes a flag for the next start of a node.
 pub(super) fn set_flag(cluster: &mut ProcessCluster, node: usize, flag: &str, value: Option<&str>) {

@@ -17,8 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use super::append_frame;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{LeaderId, LogId, TypeConfig};
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_transport::FrameWriter;
 
 /// The highest log index that the leader knows a follower is waiting to apply.

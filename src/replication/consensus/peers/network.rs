@@ -39,8 +39,8 @@ use super::wire::{
 };
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{LeaderId, LogId, Member, Snapshot, TypeConfig, Vote, position_of};
-use wallaby_runtime::call::{Blob, Call, CallError, call, open};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::peers::call::{Blob, Call, CallError, call, open};
 use wallaby_runtime::tasks::Tasks;
 use wallaby_store::apply::SnapshotData;
 use wallaby_store::hash_chain::{HashChain, HashConflict};

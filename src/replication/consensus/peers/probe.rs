@@ -19,7 +19,7 @@ use super::wire::CurrentVote;
 use wallaby_mutants::Bug;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{LeaderId, LogId, Membership, Vote, log_id_of};
-use wallaby_runtime::call::call;
+use wallaby_runtime::peers::call::call;
 use wallaby_store::applied_state::AppliedStateTracker;
 use wallaby_transport::{Endpoint, Peer};
 

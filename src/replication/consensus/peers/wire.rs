@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use wallaby_raft_log::{LeaderId, LogId, Member, Role, TypeConfig, Vote};
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::call::Blob;
-pub use wallaby_runtime::message::{DecodeError, decode, encode};
+use wallaby_runtime::peers::call::Blob;
+pub use wallaby_runtime::peers::message::{DecodeError, decode, encode};
 use wallaby_runtime::request;
 use wallaby_runtime::status::CatchUp;
 

@@ -13,11 +13,11 @@ use crate::maintenance::MaintenanceError;
 use crate::replica::active_requests::list_active_requests;
 use crate::replica::close::share;
 use crate::slot::Slot;
-use wallaby_runtime::active_requests::ActiveRequestReport;
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::active_requests::ActiveRequestReport;
 use wallaby_runtime::status::CheckpointResult;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::BoxFuture;
 use wallaby_wal::ClusterVersion;
 

@@ -26,11 +26,11 @@ use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
 use source::Source;
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::blocking::isolated;
-use wallaby_runtime::changes::FeedPosition;
-use wallaby_runtime::client::cancel_token;
-use wallaby_runtime::pool::Claim;
+use wallaby_runtime::auth::client::cancel_token;
+use wallaby_runtime::memory::pool::Claim;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::changes::FeedPosition;
+use wallaby_runtime::tasks::blocking::isolated;
 use wallaby_store::snapshot::SnapshotReader;
 
 /// The format of a backup.

@@ -15,13 +15,13 @@ use crate::replica::Replica;
 use crate::replica::flags::request_webhook_start;
 use crate::slot::Slot;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::changes::{
+use wallaby_runtime::auth::logins::LoginError;
+use wallaby_runtime::health::Health;
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
-use wallaby_runtime::consumers::Registration;
-use wallaby_runtime::health::Health;
-use wallaby_runtime::logins::LoginError;
-use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::consumers::Registration;
 use wallaby_transport::BoxFuture;
 
 /// The committed changes after a position, in commit order.

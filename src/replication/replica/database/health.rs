@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::status::Monitor;
 use crate::slot::state::UsedReplica;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::health_report::ClusterHealth;
-use wallaby_runtime::mounts::MountsStatus;
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::report::ClusterHealth;
+use wallaby_runtime::health::reported::Watchdog;
+use wallaby_runtime::status::mounts::MountsStatus;
 
 impl Monitor<'_> {
     /// Sets or clears this node's problem for a check, from any thread. Logs once when the check

@@ -10,7 +10,7 @@ use crate::forwarding::router::Route;
 use crate::replica::Replica;
 use crate::slot::Slot;
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use wallaby_sql::Reply;
 use wallaby_store::upload::{Content, Upload};

@@ -2,7 +2,7 @@
 
 use crate::slot::Slot;
 use wallaby_consensus::recent::{SamplesRequest, ask_others, fetch_events};
-use wallaby_runtime::events::Event;
+use wallaby_runtime::status::events::Event;
 use wallaby_transport::BoxFuture;
 
 /// What the members of the default database remember. Reading it needs no leader or quorum.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::backup::pin_snapshot;
 use crate::slot::Slot;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::events::EventKind;
-use wallaby_runtime::health_report::LoadProgress;
-use wallaby_runtime::promises::Capacity;
+use wallaby_runtime::health::promises::Capacity;
+use wallaby_runtime::health::report::LoadProgress;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
+use wallaby_runtime::status::events::EventKind;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::disk_space::reserve;
 use wallaby_store::scratch::check_space_with_reserve;
 use wallaby_store::upload::Upload;

@@ -15,11 +15,11 @@ use super::routing::run_on_leader;
 use crate::forwarding::messages::{Operation, OperationResult, SettingsReply, SettingsRequest};
 use crate::forwarding::session::{SessionOperation, SessionReply};
 use wallaby_mutants::Bug;
-use wallaby_runtime::active_requests::ActiveRequest;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::health::outcomes::RequestClass;
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::session::{
+use wallaby_runtime::requests::active_requests::ActiveRequest;
+use wallaby_runtime::requests::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
 };
 use wallaby_sql::{

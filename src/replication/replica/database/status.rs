@@ -10,9 +10,9 @@ use crate::feed::retention::RetainedLog;
 use crate::replica::Replica;
 use crate::slot::Slot;
 use wallaby_pages::StartLock;
-use wallaby_runtime::changes::ChangeStatus;
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::session::TransactionStats;
+use wallaby_runtime::requests::changes::ChangeStatus;
+use wallaby_runtime::requests::session::TransactionStats;
 use wallaby_runtime::status::{MemberRole, MemberStatus, NodeStatus};
 use wallaby_store::traced::TracedStage;
 

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use super::Changes;
 use super::log_page::PageRequest;
 use wallaby_mutants::Bug;
-use wallaby_runtime::changes::{FeedError, Gone};
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::changes::{FeedError, Gone};
 use wallaby_wal::{Delta, DeltaError, DeltaHeader};
 
 /// A transaction that took effect.

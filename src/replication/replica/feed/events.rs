@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Changes;
 use super::commits::{Commit, unreadable};
-use wallaby_runtime::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
+use wallaby_runtime::requests::changes::{ChangeEvent, FeedError, FeedPosition, Gone};
 use wallaby_sql::{Change, ChangeDecoder, MalformedChanges};
 use wallaby_wal::Delta;
 

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::Changes;
 use wallaby_raft_log::Entry;
 use wallaby_raft_log::log::{Log, LogError};
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::call::call;
+use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::blocking::blocking;
 
 request!(LogPage, Bulk, PageRequest => LogPage);
 

@@ -6,8 +6,8 @@
 use std::time::UNIX_EPOCH;
 
 use super::Changes;
-use wallaby_runtime::changes::{ChangeStatus, LogSize, Retention};
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::requests::changes::{ChangeStatus, LogSize, Retention};
 use wallaby_store::disk_space::reserve;
 use wallaby_wal::{CommitTime, Settings};
 

@@ -15,10 +15,10 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
 use wallaby_pages::{SpillFile, Tenant};
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::call::{Blob, CallError, call};
+use wallaby_runtime::peers::call::{Blob, CallError, call};
 use wallaby_runtime::request;
 use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{DetachedRows, RowsLayout};
 use wallaby_transport::Peer;
 

@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 use crate::forwarding::large_results::{FetchError, LargeResults, Ticket};
 use crate::forwarding::session::{SessionOperation, SessionReply};
 use wallaby_consensus::peers::wire::WireLogId;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Credentials, Permission};
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::call::Call as _;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::peers::call::Call as _;
 use wallaby_runtime::request;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{
     LeaderError, Level, LoadOptions, RequestError, SqlResponse, WriteSummary,
 };
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{Access, DetachedRows, Program, Reply, RequestKind, RowsLayout};
 use wallaby_transport::{Peer, ProtocolVersion};
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::forwarding::stream::MalformedFrame;
-use wallaby_runtime::call::Rejection;
+use wallaby_runtime::peers::call::Rejection;
 use wallaby_runtime::requests::RequestError;
 use wallaby_transport::TransportError;
 

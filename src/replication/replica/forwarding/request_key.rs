@@ -2,9 +2,9 @@
 
 use std::sync::OnceLock;
 
-use wallaby_runtime::active_requests;
-use wallaby_runtime::idempotency_key::{IdempotencyKey, KeyGenerator};
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::idempotency_key::{IdempotencyKey, KeyGenerator};
 
 /// The idempotency key of a write that is being routed. It is stable across retries.
 #[derive(Debug)]

@@ -9,14 +9,14 @@ use crate::forwarding::large_results::LargeResults;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, Operation};
 use crate::forwarding::stream::WriteForwarder;
 use wallaby_consensus::Consensus;
-use wallaby_runtime::active_requests;
-use wallaby_runtime::call::{CallError, Rejection, call};
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::idempotency_key::KeyGenerator;
+use wallaby_runtime::peers::call::{CallError, Rejection, call};
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::idempotency_key::KeyGenerator;
 use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::RequestKind;
 use wallaby_transport::{Endpoint, TransportError};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use wallaby_runtime::session::{TransactionHandle, TransactionId, TransactionOwner};
+use wallaby_runtime::requests::session::{TransactionHandle, TransactionId, TransactionOwner};
 use wallaby_sql::{Progress, Replay, Reply, Segment, StepError};
 
 /// What a session asks of another node.
@@ -39,7 +39,8 @@ pub(crate) enum SessionOperation {
     Replay(Box<ReplayRequest>),
 }
 
-/// The steps of an [`UnlockedTransaction`](wallaby_runtime::session::UnlockedTransaction).
+/// The steps of an
+/// [`UnlockedTransaction`](wallaby_runtime::requests::session::UnlockedTransaction).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct ReplayRequest {
     pub(crate) handle: TransactionHandle,

@@ -31,8 +31,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
 use crate::forwarding::peer_error::PeerError;
-use wallaby_runtime::call::{Call, CallError, open, receive as decode_response};
-use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::auth::client::ClientKey;
+use wallaby_runtime::peers::call::{Call, CallError, open, receive as decode_response};
 use wallaby_runtime::request;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_transport::{FrameReader, FrameWriter, Peer, ProtocolVersion, TransportError};
@@ -117,7 +117,7 @@ impl WriteForwarder {
         }
     }
 
-    /// Forwards a write. Equivalent to [`wallaby_runtime::call::call`].
+    /// Forwards a write. Equivalent to [`wallaby_runtime::peers::call::call`].
     pub(crate) async fn call<C: Call>(
         &self,
         peer: &Peer,

@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::health_report::{BackupSetting, BackupSettings};
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::report::{BackupSetting, BackupSettings};
 use wallaby_runtime::status::MemberRole;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// The check of one backup flag.
 pub(crate) struct BackupFlag {

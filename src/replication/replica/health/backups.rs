@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use wallaby_runtime::checks::Problem;
-use wallaby_runtime::pool::{Claim, Pool, Share};
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::memory::pool::{Claim, Pool, Share};
 
 /// The backups of one database on this node.
 pub(crate) struct Backups {

@@ -5,9 +5,9 @@
 
 use crate::own_queries::read;
 use wallaby_consensus::Consensus;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::Value;
 use wallaby_store::watches::Watches;
 

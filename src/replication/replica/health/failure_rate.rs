@@ -5,8 +5,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use wallaby_runtime::checks::Problem;
-use wallaby_runtime::outcomes::{Outcomes, RequestClass, Tally};
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::health::outcomes::{Outcomes, RequestClass, Tally};
 
 /// The recent outcomes of one class of requests. It must be sampled once per second.
 pub(super) struct FailureRate {

@@ -10,13 +10,13 @@ use super::write_wait::WriteWait;
 use super::{HealthMonitor, dangling_keys, neighbours, schema_read};
 use crate::feed::retention::RetainedLog;
 use wallaby_consensus::slow_disk;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::config::{DatabaseConfig, HealthScope};
-use wallaby_runtime::health_report::{ArchiveSummary, HealthReport};
-use wallaby_runtime::mounts::MountsStatus;
-use wallaby_runtime::outcomes::RequestClass;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::outcomes::RequestClass;
+use wallaby_runtime::health::report::{ArchiveSummary, HealthReport};
+use wallaby_runtime::status::mounts::MountsStatus;
 use wallaby_runtime::status::{ArchiveStatus, MemberRole};
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 
 impl HealthMonitor {
     /// Evaluates the checks that need file access or several samples. It also makes sure that

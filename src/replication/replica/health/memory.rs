@@ -5,7 +5,7 @@
 
 use wallaby_runtime::config::HealthScope;
 
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::memory::MemoryLimit;
 
 /// Samples the memory of the process.

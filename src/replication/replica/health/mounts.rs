@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::mount_registry::{Claim, SILENCE_AGE_MAX};
 use wallaby_mount_protocol::CommandState;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 
 pub(super) fn check(
     status: &MountsStatus,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use wallaby_pages::Shortage;
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
 
 pub(super) fn contention() -> Option<Problem> {
     let shortages = Shortage::recent(SHOWN_FOR);

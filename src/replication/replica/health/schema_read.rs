@@ -7,9 +7,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use crate::own_queries::read;
-use wallaby_runtime::checks::{Check, Problem};
 use wallaby_runtime::health::Health;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::Value;
 use wallaby_store::disk_space::DiskSpace;
 use wallaby_store::watches::Watches;

@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use super::HealthMonitor;
-use wallaby_runtime::active_requests::describe_client;
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::requests::active_requests::describe_client;
 use wallaby_store::in_flight::ChunkedPhase;
 use wallaby_store::stages::Stage;
 use wallaby_store::write::{Activity, Executing};

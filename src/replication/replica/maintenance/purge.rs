@@ -16,7 +16,7 @@ use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use super::Maintenance;
 use crate::feed::retention::RetainedLog;
 use wallaby_mutants::Bug;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 
 impl Maintenance {
     /// Purges after each checkpoint record, and when disk space is needed.

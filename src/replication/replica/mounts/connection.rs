@@ -21,10 +21,10 @@ use wallaby_mount_protocol::{
 };
 use wallaby_raft_log::LeaderId;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::mounts::MountState;
-use wallaby_runtime::pool::Permit;
+use wallaby_runtime::memory::pool::Permit;
 use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::status::mounts::MountState;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::settings::Change;
 use wallaby_transport::BoxFuture;
 use wallaby_wal::PageSize;

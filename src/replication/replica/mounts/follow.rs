@@ -11,9 +11,9 @@ use tokio::time::{Duration, Instant, sleep_until, timeout};
 use super::link::{Disconnect, Link};
 use crate::feed::commits::CommitScanner;
 use wallaby_mount_protocol::{LeaderMessage, MountMessage, PAGES_BYTES_MAX, Page, Update};
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::changes::FeedError;
 use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::requests::changes::FeedError;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::snapshot::PinnedSnapshot;
 use wallaby_wal::PageNumber;
 

@@ -11,9 +11,9 @@ use crate::mount_registry::MountRegistration;
 use wallaby_mount_protocol::{Activity, FrameError, LeaderMessage, MountId, Update, frame};
 use wallaby_raft_log::LeaderId;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::changes::FeedError;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::requests::changes::FeedError;
 use wallaby_wal::PageSize;
 
 /// One connected mount.

@@ -15,8 +15,8 @@ use wallaby_mount_protocol::{
     Activity, HEARTBEAT_INTERVAL, LeaderMessage, LockEvent, MountMessage, Page, Submission,
 };
 use wallaby_pages::{FullReason, SpooledBytes, SubmitError, SubmittedPages};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::requests::LeaderError;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::disk_space::reserve;
 use wallaby_store::hold_timer::HoldTimer;
 use wallaby_store::write::submit_lock::SubmitLock;

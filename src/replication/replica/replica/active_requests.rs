@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::replica::Replica;
 use wallaby_pages::Tenant;
-use wallaby_runtime::active_requests::{ActiveRequestReport, RequestInfo};
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Credentials, Permission, UserDatabases};
-use wallaby_runtime::call::call;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
+use wallaby_runtime::requests::active_requests::{ActiveRequestReport, RequestInfo};
 use wallaby_sql::watchdog::{Runaway, runaways};
 use wallaby_store::transaction::cancelled;
 

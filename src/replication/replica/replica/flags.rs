@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::forwarding::messages::{ForwardedRequest, Operation, SettingsRequest};
 use crate::replica::Replica;
 use crate::settings_leader::WRITE_TIMEOUT;
-use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::requests::{LeaderError, RequestError};
 
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that

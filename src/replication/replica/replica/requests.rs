@@ -18,15 +18,15 @@ use crate::forwarding::router::Route;
 use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
 use crate::replica::Replica;
 use wallaby_raft_log::{log_id_of, position_of};
-use wallaby_runtime::active_requests;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
-use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::logins::LoginError;
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{
     LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary,
 };
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_sql::{Program, Reply, RequestKind};
 use wallaby_store::write::served;
 use wallaby_transport::{BoxFuture, FrameReader};

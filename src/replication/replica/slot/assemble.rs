@@ -27,9 +27,9 @@ use wallaby_consensus::peers::snapshot_receiver::{SPOOL_RETENTION, SnapshotRecei
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::idempotency_key::KeyGenerator;
+use wallaby_runtime::requests::idempotency_key::KeyGenerator;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_runtime::timers::{Timer, Timers};
+use wallaby_runtime::tasks::timers::{Timer, Timers};
 use wallaby_store::applied_state::AppliedStateTracker;
 use wallaby_store::gate::Origin;
 use wallaby_store::identity::random_u64;

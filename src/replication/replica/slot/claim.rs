@@ -1,9 +1,9 @@
 //! The first step of opening a database: taking its directory, and learning its identity there.
 
 use wallaby_consensus::recover_cluster::{recover_from_peers_file, recovered_from};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use wallaby_runtime::error::Error;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::take_data_dir;
 use wallaby_store::identity::{Identity, own_cluster};
 use wallaby_store::rebuild;

@@ -32,11 +32,11 @@ use wallaby_consensus::resignation::{LatestSync, SyncTimeRequest};
 use wallaby_consensus::rollback::LogEndRequest;
 use wallaby_consensus::{lost_quorum, match_index};
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::blocking::{blocking, blocking_in_place};
-use wallaby_runtime::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::health_report::HealthReport;
+use wallaby_runtime::health::report::HealthReport;
+use wallaby_runtime::peers::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::status::counters::NodeCounter;
+use wallaby_runtime::tasks::blocking::{blocking, blocking_in_place};
 use wallaby_sql::{Program, RequestKind};
 use wallaby_store::repair::{AppliedIndexRequest, Repairs};
 use wallaby_transport::{

@@ -11,8 +11,8 @@ use super::Slot;
 use super::open::{open_replica, recover_files, recover_when_space_available};
 use super::state::SlotState;
 use crate::replica::Replica;
-use wallaby_runtime::counters::NodeCounter;
 use wallaby_runtime::error::Error;
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_store::disk_space::BlockedOperation;
 
 /// Reopens the replica whenever it fails, until the slot fails.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use wallaby_runtime::message;
+use wallaby_runtime::peers::message;
 use wallaby_sql::{ErrorCode, Outcome, Progress, Reply, Rows, StatementResult, StepError};
 
 /// The results, and an error that is never set. Each result is followed by zero and by SQLite's

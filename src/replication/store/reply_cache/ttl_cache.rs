@@ -27,8 +27,8 @@ use super::{CachedReply, MetadataReader};
 use crate::identity::write_durably;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_runtime::error::Error;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
-use wallaby_runtime::pool::{Pool, Share};
+use wallaby_runtime::memory::pool::{Pool, Share};
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 
 pub(super) struct TtlCache {
     dir: PathBuf,

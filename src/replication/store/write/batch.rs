@@ -11,10 +11,10 @@ use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
 use crate::waiters::{Waiter, Waiters};
 use wallaby_raft_log::LeaderId;
-use wallaby_runtime::client::ClientKey;
-use wallaby_runtime::pool::Permit;
+use wallaby_runtime::auth::client::ClientKey;
+use wallaby_runtime::memory::pool::Permit;
 use wallaby_runtime::requests::LeaderError;
-use wallaby_runtime::session::TransactionId;
+use wallaby_runtime::requests::session::TransactionId;
 use wallaby_sql::{Program, Reply, Savepoints};
 use wallaby_wal::Position;
 

@@ -11,8 +11,8 @@ use std::time::Instant;
 
 use super::batch::{LockRequest, Pending, waiters_of};
 use crate::fairness::{Usage, largest_holder};
-use wallaby_runtime::client::ClientKey;
-use wallaby_runtime::pool::Permit;
+use wallaby_runtime::auth::client::ClientKey;
+use wallaby_runtime::memory::pool::Permit;
 use wallaby_runtime::requests::LeaderError;
 
 /// Requests that were submitted together, and that commit in order. Usually there is only one, and

@@ -12,7 +12,7 @@ use super::WriteQueue;
 use super::batch::LockRequest;
 use crate::writer_thread::Job;
 use wallaby_raft_log::LeaderId;
-use wallaby_runtime::client::ClientKey;
+use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::requests::LeaderError;
 
 /// Keeps all other writes out until it is dropped.

@@ -5,9 +5,9 @@ use super::storage::Open;
 use crate::gate::{BatchOutcome, GateState};
 use crate::promise::Discard;
 use wallaby_pages::Wait;
-use wallaby_runtime::audit::{AuditEvent, AuditKind};
-use wallaby_runtime::client::Client;
-use wallaby_runtime::events::EventKind;
+use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::status::events::EventKind;
 
 /// Closes the gate, and logs the schema changes of its batch, unless it is known that they did not
 /// commit. `client` returns the client of the request with a given number.

@@ -21,8 +21,8 @@ use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
 use wallaby_mutants::Bug;
 use wallaby_pages::{CorruptPage, FullReason, SubmitError, Tenant, Wait};
-use wallaby_runtime::audit::AuditKind;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::auth::audit::AuditKind;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
 

@@ -37,10 +37,10 @@ use wallaby_pages::{
 use wallaby_raft_log::codec::encode_membership;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::status::CheckpointResult;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_wal::{PageSize, Position};
 
 /// Runs the checkpoints, and owns the progress and schedule of the current one.

@@ -42,7 +42,7 @@ use crate::writer_thread::setup::WriterSetup;
 use wallaby_mutants::Bug;
 use wallaby_pages::Wait;
 use wallaby_raft_log::LeaderId;
-use wallaby_runtime::counters::{Counters, NodeCounter};
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::{
     ErrorCode, Progress, Reply, SessionState, SqlCommit, StepError, StepOutcome, StepResult, Stop,
 };

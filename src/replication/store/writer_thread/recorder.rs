@@ -17,10 +17,10 @@ use super::CheckpointError;
 use crate::watches::DurableCheckpoint;
 use crate::writer_thread::setup::WriterSetup;
 use wallaby_pages::{DiskTarget, Flusher, RecordDraft, disk_call};
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::status::CheckpointResult;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 
 /// A checkpoint record to save, and the actions to take once it is durable.
 pub(super) struct Save {

@@ -16,8 +16,8 @@ use crate::watches::WatchSenders;
 use wallaby_pages::DatabaseOptions;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::health::Health;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::{ReadersOptions, WriterOptions};
 
 /// Lives on the writer thread's stack. Only constructors take it, to borrow what their type uses.

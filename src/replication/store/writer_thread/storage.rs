@@ -18,9 +18,9 @@ use crate::watches::{DatabaseStats, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
 use wallaby_pages::{Database, DatabaseOptions, PageCheck, PageHashes, StartLock, Wait};
 use wallaby_runtime::config::{CloseMode, DatabaseConfig};
-use wallaby_runtime::counters::{Counters, NodeCounter};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
+use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::{Readers, ReadersOptions, Writer, WriterOptions};
 use wallaby_wal::PageNumber;
 

@@ -17,7 +17,7 @@ use crate::writer_thread::setup::WriterSetup;
 use wallaby_mount_protocol::{MountId, Submission};
 use wallaby_mutants::Bug;
 use wallaby_pages::{SubmitError, SubmittedPages, Tenant};
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::Reply;
 use wallaby_wal::{DatabaseHash, MountLease, PageCount};
 

@@ -6,9 +6,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use super::token::Token;
 use crate::catalog::Catalog;
 use crate::record::DatabaseId;
+use wallaby_runtime::auth::authorizer::Authorizer;
+use wallaby_runtime::auth::logins::LoginError;
 use wallaby_runtime::auth::{DatabaseScope, Permission, SessionOptions};
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::logins::LoginError;
 
 struct Scope {
     catalog: Catalog,

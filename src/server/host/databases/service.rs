@@ -49,8 +49,8 @@ use crate::registry::Registry;
 use crate::statistics::NodeStatistics;
 use wallaby_replica::host_heartbeats::{self, HostHeartbeats};
 use wallaby_replica::{Database, Resources};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::{BoxFuture, FrameReader, FrameWriter, GroupId, Handler, PeerReplica};
 
 impl Databases {

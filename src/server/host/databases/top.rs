@@ -15,7 +15,7 @@ use crate::peers::messages::Statistics;
 use crate::peers::nodes::Nodes;
 use crate::statistics::{Listing, NodeStatistics, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::UserDatabases;
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::StatementTotals;
 
 /// The statement statistics of the cluster.

@@ -21,7 +21,7 @@ use crate::recovery::adoption::{Adopter, Findings, merge};
 use crate::recovery::archiving::archive_now;
 use crate::recovery::comparison::OPTIONAL_STORE_TIMEOUT;
 use wallaby_replica::{BackupFormat, BackupRequest, Database};
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 use wallaby_wal::{ClusterId, RestoredFrom, Settings};
 

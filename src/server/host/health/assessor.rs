@@ -24,10 +24,10 @@ use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
 use wallaby_mutants::Bug;
 use wallaby_replica::Database;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::health_report::ClusterHealth;
-use wallaby_runtime::promises::{Promise, Verdict};
-use wallaby_runtime::timers::wait_for_multiple;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::promises::{Promise, Verdict};
+use wallaby_runtime::health::report::ClusterHealth;
+use wallaby_runtime::tasks::timers::wait_for_multiple;
 use wallaby_transport::GroupId;
 
 /// Gathers the evidence, and has it judged.

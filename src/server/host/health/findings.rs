@@ -9,9 +9,9 @@ use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseId, DatabaseRecord};
 use wallaby_runtime::auth::REJECTED;
-use wallaby_runtime::checks::{Check, Problem, Severity, Topic};
-use wallaby_runtime::health_report::{ClusterHealth, ScrubAges};
-use wallaby_runtime::promises::Promise;
+use wallaby_runtime::health::checks::{Check, Problem, Severity, Topic};
+use wallaby_runtime::health::promises::Promise;
+use wallaby_runtime::health::report::{ClusterHealth, ScrubAges};
 
 /// Adds the evidence of the nodes to the `checks` of the default database. The nodes may not have
 /// recorded the `recent` problems yet.

@@ -7,9 +7,9 @@ use crate::peers::evidence::{Indexes, RECENT, ReplicaEvidence};
 use crate::peers::messages::Evidence;
 use crate::peers::nodes::NodeList;
 use wallaby_mutants::Bug;
-use wallaby_runtime::checks::Effect;
-use wallaby_runtime::health_report::ClusterHealth;
-use wallaby_runtime::promises::Verdict;
+use wallaby_runtime::health::checks::Effect;
+use wallaby_runtime::health::promises::Verdict;
+use wallaby_runtime::health::report::ClusterHealth;
 use wallaby_transport::GroupId;
 
 /// Whether a replica can be counted on, from best to worst.

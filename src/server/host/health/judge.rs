@@ -12,9 +12,9 @@ use crate::peers::evidence::RECENT;
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseRecord, DatabaseState};
 use wallaby_mutants::Bug;
-use wallaby_runtime::checks::{Check, Effect, Problem};
-use wallaby_runtime::health_report::{ClusterHealth, PendingCheck};
-use wallaby_runtime::promises::{Capacity, Judgement, Promise, Verdict};
+use wallaby_runtime::health::checks::{Check, Effect, Problem};
+use wallaby_runtime::health::promises::{Capacity, Judgement, Promise, Verdict};
+use wallaby_runtime::health::report::{ClusterHealth, PendingCheck};
 use wallaby_transport::GroupId;
 
 /// What the operator has asked of the cluster.

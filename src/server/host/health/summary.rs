@@ -7,8 +7,8 @@ use serde::Serialize;
 use crate::catalog::Catalog;
 use crate::peers::nodes::NodeList;
 use crate::record::DatabaseState;
-use wallaby_runtime::health_report::ClusterHealth;
-use wallaby_runtime::promises::Verdict;
+use wallaby_runtime::health::promises::Verdict;
+use wallaby_runtime::health::report::ClusterHealth;
 
 /// The state of the named databases. Its size does not depend on their number.
 #[derive(Clone, Debug, Default, Serialize)]

@@ -14,8 +14,8 @@ use crate::peers::evidence::{History, RECENT, ReplicaEvidence};
 use crate::peers::messages::DatabaseProblem;
 use crate::record::GroupKey;
 use wallaby_replica::Database;
-use wallaby_runtime::checks::{Check, Effect, Problem, Topic};
-use wallaby_runtime::health_report::{ClusterHealth, Finding};
+use wallaby_runtime::health::checks::{Check, Effect, Problem, Topic};
+use wallaby_runtime::health::report::{ClusterHealth, Finding};
 use wallaby_transport::GroupId;
 
 /// What the status needs to know about the replicas of this node, besides their states.

@@ -26,13 +26,13 @@ use crate::statistics::NodeStatistics;
 use wallaby_mutants::Bug;
 use wallaby_pages::Tenant;
 use wallaby_replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
-use wallaby_runtime::authorizer::Authorizer;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
-use wallaby_runtime::counters::NodeCounter;
 use wallaby_runtime::error::Error;
-use wallaby_runtime::health_report::BackupSettings;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::report::BackupSettings;
+use wallaby_runtime::status::counters::NodeCounter;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 
 /// Opens and closes every replica except that of the default database.

@@ -13,9 +13,9 @@ use futures_util::{StreamExt as _, stream};
 use super::table::ReplicaTable;
 use crate::peers::nodes::{NodeList, Nodes};
 use wallaby_replica::Database;
-use wallaby_runtime::checks::{Check, Severity};
+use wallaby_runtime::health::checks::{Check, Severity};
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::GroupId;
 
 /// Runs until the host closes.

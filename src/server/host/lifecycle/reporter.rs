@@ -23,10 +23,10 @@ use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey};
 use wallaby_replica::Database;
 use wallaby_runtime::auth::CredentialStore;
-use wallaby_runtime::health_report::{LoadProgress, ScrubAges, VerificationAges};
-use wallaby_runtime::logins::Logins;
-use wallaby_runtime::mounts::MountsStatus;
-use wallaby_runtime::timers::Timer;
+use wallaby_runtime::auth::logins::Logins;
+use wallaby_runtime::health::report::{LoadProgress, ScrubAges, VerificationAges};
+use wallaby_runtime::status::mounts::MountsStatus;
+use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::GroupId;
 
 /// The source of this node's [`Report`] and [`Evidence`].

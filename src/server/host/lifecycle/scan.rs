@@ -16,8 +16,8 @@ use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
 use wallaby_replica::{Database, ScrubError, ScrubMode};
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// Runs until the host closes.
 pub(crate) async fn scan(

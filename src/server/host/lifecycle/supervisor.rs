@@ -16,9 +16,9 @@ use crate::peers::messages::Wake;
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
 use crate::statistics::NodeStatistics;
-use wallaby_runtime::checks::Problem;
+use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_runtime::timers::Polling;
+use wallaby_runtime::tasks::timers::Polling;
 
 /// Keeps this node's open replicas in line with the catalog and the cluster.
 pub(crate) struct Supervisor {

@@ -18,7 +18,7 @@ use crate::error::{DatabaseError, Result};
 use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
-use wallaby_runtime::health_report::ReplicaStatus;
+use wallaby_runtime::health::report::ReplicaStatus;
 
 /// An action for the driver, with the replica that was open when the machine chose it.
 pub(crate) type Job = (GroupKey, Action, Option<Arc<OpenReplica>>);

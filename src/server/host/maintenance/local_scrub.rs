@@ -22,7 +22,7 @@ use crate::registry::Registry;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_replica::scrub_files::{self, Depth};
 use wallaby_replica::{Database, ScrubError, ScrubMode, describe_corruption};
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// Scrubs the replicas of this node.
 pub(crate) struct LocalScrub {

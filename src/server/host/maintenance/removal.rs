@@ -11,7 +11,7 @@ use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::opener::Opener;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// Deletes the removed replicas after their grace period. Runs until the host closes.
 pub(crate) async fn empty_trash(directory: Directory) {

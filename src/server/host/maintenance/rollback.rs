@@ -23,7 +23,7 @@ use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
 use wallaby_replica::scrub_files;
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::ProtocolVersion;
 use wallaby_wal::ClusterId;
 use wallaby_wal::ClusterVersion::V0_5;

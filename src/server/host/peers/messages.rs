@@ -18,12 +18,12 @@ use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::PasswordProbe;
-use wallaby_runtime::checks::{Effect, Problem, Topic};
-use wallaby_runtime::health_report::{
+use wallaby_runtime::health::checks::{Effect, Problem, Topic};
+use wallaby_runtime::health::promises::Capacity;
+use wallaby_runtime::health::report::{
     Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges,
 };
-use wallaby_runtime::mounts::MountsStatus;
-use wallaby_runtime::promises::Capacity;
+use wallaby_runtime::status::mounts::MountsStatus;
 use wallaby_transport::{GroupId, Priority};
 
 pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);

@@ -19,7 +19,7 @@ use crate::operations::Operations;
 use crate::peers::messages::{ListRecords, ReplicaRecord};
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 
 /// What is known about the databases outside the chosen copy of the catalog.

@@ -19,9 +19,9 @@ use crate::operations::{Download, Operations};
 use crate::peers::messages::{COPY_TIMEOUT, Purpose, Restore, RestoreOutcome, RestorePoint};
 use crate::peers::nodes::Nodes;
 use wallaby_replica::Database;
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::Tasks;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 
 /// Finds the leader for a restore, and performs the restores of the databases that this node leads.

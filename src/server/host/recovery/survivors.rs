@@ -17,8 +17,8 @@ use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use wallaby_pages::Salvage;
 use wallaby_replica::{Database, Reach};
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
 
 /// Inspects the replicas of a group, on this node and on the others.

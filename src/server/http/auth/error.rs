@@ -1,8 +1,8 @@
 //! The reasons for a 401 response.
 
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::logins::LoginError;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::logins::LoginError;
 
 /// Why a request is not authorized. All cases have the status 401, as in rqlite.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

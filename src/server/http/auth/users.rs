@@ -44,7 +44,7 @@ use wallaby_runtime::auth::{
     CredentialStore, Credentials, PasswordCheck, PasswordProbe, Permission, REJECTED, SessionLevel,
     SessionOptions, UserDatabases,
 };
-use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_runtime::config::unknown_field::UnknownField;
 use wallaby_transport::FileWatcher;
 
 use crate::auth::password::{Hash, PasswordError};

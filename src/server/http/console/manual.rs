@@ -2,7 +2,7 @@
 
 use pulldown_cmark::{Alignment, CowStr, Event, Options, Parser, Tag, html};
 use tokio::sync::Mutex;
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 
 use crate::console::search::{SearchError, search_manual};
 use crate::console::topics;

@@ -7,8 +7,8 @@ use http::header::CACHE_CONTROL;
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Map, Value, json};
 
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Permission, UserDatabases};
-use wallaby_runtime::client::Client;
 
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;

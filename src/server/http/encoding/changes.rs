@@ -12,7 +12,7 @@
 use std::fmt;
 use std::io::Write as _;
 
-use wallaby_runtime::changes::{ChangeEvent, FeedPosition};
+use wallaby_runtime::requests::changes::{ChangeEvent, FeedPosition};
 use wallaby_sql::{Change, RowImage, TableLayout, Value};
 
 use crate::encoding::json;

@@ -21,8 +21,8 @@
 use http::{HeaderMap, HeaderName, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
-use wallaby_runtime::active_requests::{ActiveRequestReport, RequestInfo};
 use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::requests::active_requests::{ActiveRequestReport, RequestInfo};
 use wallaby_runtime::requests::{RequestError, SqlResponse};
 use wallaby_sql::{Reply, RequestKind};
 

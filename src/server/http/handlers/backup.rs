@@ -32,10 +32,10 @@ use tokio::time::{Duration, Instant, timeout};
 use wallaby_pages::{Shortage, Tenant};
 use wallaby_replica::{Backup, BackupFormat, BackupRequest};
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::blocking::isolated;
-use wallaby_runtime::client::cancel_token;
-use wallaby_runtime::pool::Claim;
+use wallaby_runtime::auth::client::cancel_token;
+use wallaby_runtime::memory::pool::Claim;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::tasks::blocking::isolated;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::{Body, holding, streamed};

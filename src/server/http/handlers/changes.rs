@@ -26,10 +26,10 @@ use serde_json::json;
 use wallaby_archive::timestamp;
 use wallaby_replica::{ChangeFeed, Database};
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::changes::{
+use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart,
 };
-use wallaby_runtime::requests::RequestError;
 
 use crate::encoding::changes::{FeedFormat, Notice};
 use crate::encoding::output::Output;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use wallaby_host::{DatabaseError, DatabaseRecord};
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 
 use crate::auth::error::AuthError;
 use crate::auth::origin::request_authority;

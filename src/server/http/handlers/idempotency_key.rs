@@ -1,5 +1,5 @@
 //! The `Idempotency-Key` header. A write with a key can be retried on any node and is applied at
-//! most once. See [`IdempotencyKey`](wallaby_runtime::idempotency_key::IdempotencyKey).
+//! most once. See [`IdempotencyKey`](wallaby_runtime::requests::idempotency_key::IdempotencyKey).
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 

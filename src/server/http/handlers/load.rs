@@ -11,7 +11,7 @@ use http_body_util::BodyExt as _;
 use wallaby_host::DatabaseState;
 use wallaby_replica::{ArchivedIdentity, Content, Upload};
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LoadOptions, RequestError, SqlResponse};
 use wallaby_sql::RequestKind;
 

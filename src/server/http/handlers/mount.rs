@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 
 use wallaby_mount_protocol::{CONTROL_VERSION, VERSION};
 use wallaby_replica::MountRequest;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 
 use crate::server::activity::RequestContext;
 use crate::server::body::{Body, streamed};

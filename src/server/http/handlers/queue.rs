@@ -28,12 +28,12 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, Host, Location};
 use wallaby_replica::Database;
-use wallaby_runtime::active_requests::RequestInfo;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
-use wallaby_runtime::logins::LoginError;
-use wallaby_runtime::pool::{Permit, Share};
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::logins::LoginError;
+use wallaby_runtime::memory::pool::{Permit, Share};
+use wallaby_runtime::requests::active_requests::RequestInfo;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{RequestError, WriteSummary};
 use wallaby_sql::{Program, RequestKind, RqliteProgram};
 

@@ -20,9 +20,9 @@ use serde_json::{Value, json};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use wallaby_runtime::client::Client;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::requests::RequestError;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::RqliteProgram;
 
 use crate::encoding::response::Envelope;

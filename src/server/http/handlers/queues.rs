@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use wallaby_host::{DatabaseId, Host};
-use wallaby_runtime::pool::Pool;
+use wallaby_runtime::memory::pool::Pool;
 
 use crate::handlers::queue::{QueueOptions, QueuedWrites};
 

@@ -13,13 +13,13 @@ use http::{
 };
 
 use wallaby_replica::Database;
-use wallaby_runtime::active_requests::RequestInfo;
 use wallaby_runtime::auth::Credentials;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::counters::Counters;
-use wallaby_runtime::idempotency_key::IdempotencyKey;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::requests::active_requests::RequestInfo;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
+use wallaby_runtime::status::counters::Counters;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
 
 use crate::encoding::request::{self, ParseError};

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use wallaby_host::{DatabaseId, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 use wallaby_sql::StatementTotals;
 
 use crate::encoding::{json, platform};

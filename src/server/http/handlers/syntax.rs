@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, StatusCode};
 
-use wallaby_runtime::blocking::isolated;
-use wallaby_runtime::client::cancel_token;
+use wallaby_runtime::auth::client::cancel_token;
+use wallaby_runtime::tasks::blocking::isolated;
 use wallaby_sql::SyntaxChecker;
 
 use crate::encoding::{json, request};

@@ -3,7 +3,7 @@
 use http::{Response, StatusCode};
 
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 
 use crate::auth::error::AuthError;
 use crate::hrana::error;

@@ -19,7 +19,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Buf as _;
 use ring::hmac;
 
-use wallaby_runtime::session::{Session, TransactionState};
+use wallaby_runtime::requests::session::{Session, TransactionState};
 use wallaby_sql::ErrorCode;
 
 use crate::hrana::error::ProtocolError;

@@ -12,7 +12,7 @@
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 
-use wallaby_runtime::session::StaleSession;
+use wallaby_runtime::requests::session::StaleSession;
 use wallaby_sql::{ErrorCode, StepError, StepOutcome, StepResult};
 
 use crate::encoding::json;

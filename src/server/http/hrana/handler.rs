@@ -7,10 +7,10 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 
 use wallaby_replica::SessionResponse;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Credentials, Permission, SessionLevel};
-use wallaby_runtime::client::Client;
+use wallaby_runtime::requests::session::SessionRequest;
 use wallaby_runtime::requests::{Level, RequestError};
-use wallaby_runtime::session::SessionRequest;
 use wallaby_sql::{
     Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult,
 };

@@ -1,8 +1,8 @@
 //! Reports the mishaps of migration tools that the tools themselves do not print.
 
-use wallaby_runtime::audit::{AuditEvent, AuditKind};
-use wallaby_runtime::client::Client;
-use wallaby_runtime::events::EventKind;
+use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::status::events::EventKind;
 use wallaby_sql::{SessionState, Step, StepOutcome, StepResult};
 
 const LOST_PRAGMA: &str = "PRAGMA foreign_keys=OFF had no effect, because the client closed its \

@@ -31,7 +31,7 @@ use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 
 use crate::server::body::{Body, BoxError};
 use crate::server::budget::{Budget, ClientId, Exhausted, Lease, LeaseHolder, leased};

@@ -2,8 +2,8 @@
 
 use http::{Method, Response, StatusCode};
 
-use wallaby_runtime::audit::{AuditEvent, AuditKind};
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
+use wallaby_runtime::auth::client::Client;
 
 use crate::handlers::statements::RAFT_INDEX;
 use crate::server::body::Body;

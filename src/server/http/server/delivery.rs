@@ -13,7 +13,7 @@ use futures_util::stream;
 use http::{Response, StatusCode};
 use tokio::sync::Mutex;
 
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 
 use crate::encoding::output::Output;
 use crate::server::body::{Body, streamed};

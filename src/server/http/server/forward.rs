@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
-use wallaby_runtime::pool::Claim;
+use wallaby_runtime::memory::pool::Claim;
 use wallaby_runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;

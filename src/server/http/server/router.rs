@@ -24,9 +24,9 @@ use wallaby_host::{
     DatabaseError, DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Identity,
 };
 use wallaby_pages::Shortage;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::logins::LoginError;
 use wallaby_runtime::auth::{Permission, UserDatabases};
-use wallaby_runtime::client::Client;
-use wallaby_runtime::logins::LoginError;
 use wallaby_runtime::requests::RequestError;
 
 use crate::auth::bearer;

@@ -7,7 +7,7 @@
 use http::{Method, Request};
 
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 use wallaby_sql::RequestKind;
 
 use crate::hrana::api::Api;

@@ -26,10 +26,10 @@ use crate::telemetry::history::{self, History};
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
 use wallaby_host::Host;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::Counters;
-use wallaby_runtime::pool::Shares;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::memory::pool::Shares;
+use wallaby_runtime::status::counters::Counters;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// The delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -20,10 +20,10 @@ use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::RequestTracer;
 use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Host};
 use wallaby_replica::Database;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::counters::{Count, Counters};
-use wallaby_runtime::pool::Shares;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::memory::pool::Shares;
 use wallaby_runtime::status::NodeStatus;
+use wallaby_runtime::status::counters::{Count, Counters};
 
 /// The server as the handlers of one database see it. Each request for a named database has its
 /// own, so that nothing is kept for a database that sleeps.

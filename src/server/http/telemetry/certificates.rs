@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 
 use crate::encoding::date::from_unix;
 use crate::server::state::Server;
-use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_transport::pem::Validity;
 
 /// Tools renew a certificate when a third of its life is left. The warning leaves them half of

@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
 use wallaby_archive::timestamp;
-use wallaby_runtime::changes::{ChangeStatus, Retention};
+use wallaby_runtime::requests::changes::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
 pub(crate) fn section(status: &ChangeStatus) -> Value {

@@ -7,8 +7,8 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
-use wallaby_runtime::events::Event;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::status::events::Event;
 
 use crate::encoding::date::timestamp;
 use crate::server::body::Body;

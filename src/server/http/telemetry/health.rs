@@ -16,10 +16,10 @@ use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
 use wallaby_host::DatabaseRecord;
-use wallaby_runtime::checks::Severity;
-use wallaby_runtime::health_report::{ArchiveSummary, ClusterHealth, VerificationAges};
-use wallaby_runtime::outcomes::RequestClass;
-use wallaby_runtime::promises::{Promise, Verdict};
+use wallaby_runtime::health::checks::Severity;
+use wallaby_runtime::health::outcomes::RequestClass;
+use wallaby_runtime::health::promises::{Promise, Verdict};
+use wallaby_runtime::health::report::{ArchiveSummary, ClusterHealth, VerificationAges};
 use wallaby_sql::RequestKind;
 
 /// Marks the response to a failed request whose outcome the node has counted.

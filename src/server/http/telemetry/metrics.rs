@@ -13,8 +13,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
-use wallaby_runtime::health_report::ClusterHealth;
-use wallaby_runtime::session::TransactionStats;
+use wallaby_runtime::health::report::ClusterHealth;
+use wallaby_runtime::requests::session::TransactionStats;
 use wallaby_runtime::status::{ArchiveVerification, MemberStatus, NodeStatus};
 
 use crate::server::body::{self, Body};

@@ -5,7 +5,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
 
-use wallaby_runtime::mounts::{MountState, MountStatus, MountsStatus};
+use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 
 /// The `mounts` section of `/status`.
 pub(crate) fn section(status: &MountsStatus) -> Value {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use wallaby_runtime::counters::Count;
+use wallaby_runtime::status::counters::Count;
 
 /// One section of `/status`, computed for each request.
 #[derive(Clone)]

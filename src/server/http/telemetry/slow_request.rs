@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use wallaby_runtime::active_requests::RequestInfo;
+use wallaby_runtime::requests::active_requests::RequestInfo;
 use wallaby_runtime::requests::{RequestError, SqlResponse};
 use wallaby_sql::{ErrorCode, StatementResult, normalize, normalize_invalid};
 

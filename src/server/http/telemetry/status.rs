@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use wallaby_host::HostConfig;
 use wallaby_runtime::auth::Permission;
-use wallaby_runtime::client::Client;
+use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::status::{ArchiveStatus, MemberStatus, NodeStatus, RepairStatus, SqliteInfo};
 
 use crate::encoding::date::timestamp;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use http::{Response, StatusCode};
 
-use wallaby_runtime::counters::Count;
+use wallaby_runtime::status::counters::Count;
 
 use crate::encoding::json;
 use crate::server::body::Body;

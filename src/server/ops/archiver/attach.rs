@@ -9,7 +9,7 @@ use super::history::{self, Common, Match};
 use super::marks;
 use super::session::Session;
 use wallaby_replica::SnapshotReader;
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// What happened to this leader's previous session.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]

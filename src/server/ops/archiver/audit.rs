@@ -12,9 +12,9 @@ use wallaby_archive::{
 
 use super::context::{ArchiveError, Context, Progress};
 use crate::idle_backoff::IdleBackoff;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::status::ArchiveVerification;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// The schedule of one archiver's audits and verifications, and their last results.
 pub(super) struct Audit {

@@ -10,7 +10,7 @@ use wallaby_archive::{ClusterName, Retention, State, Store, TimelineId};
 use super::marks::Findings;
 use super::policy::Policy;
 use wallaby_replica::{Database, SnapshotReader};
-use wallaby_runtime::checks::Check;
+use wallaby_runtime::health::checks::Check;
 use wallaby_runtime::requests::RequestError;
 
 /// The archiver's settings.

@@ -26,8 +26,8 @@ use super::lag::Lag;
 use super::policy::Policy;
 use super::writer::{self, Writer};
 use wallaby_replica::Database;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::checks::Check;
+use wallaby_runtime::health::checks::Check;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// Archives a replica's commits while it leads. Dropping it ends its tasks without a last upload.
 pub struct Archiver {

@@ -7,7 +7,7 @@ use wallaby_archive::timestamp;
 
 use super::context::Context;
 use wallaby_replica::AppliedState;
-use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::checks::{Check, Problem};
 
 /// Unarchived commit indexes, each with the time at which it was first seen.
 #[derive(Default)]

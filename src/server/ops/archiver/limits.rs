@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use wallaby_runtime::blocking::blocking;
 use wallaby_runtime::memory::MemoryLimit;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// The limits of one set. Long transfers have their own, so that no log waits for them.
 pub(crate) struct Limits {

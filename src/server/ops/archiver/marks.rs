@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use wallaby_archive::{Catalog, Mark, timestamp};
 
 use super::context::{ArchiveError, Context};
-use wallaby_runtime::checks::{Check, Problem};
+use wallaby_runtime::health::checks::{Check, Problem};
 
 /// What decides the check `archive_verification`.
 #[derive(Default)]

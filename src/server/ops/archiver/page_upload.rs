@@ -21,8 +21,8 @@ use super::limits::SMALL_BYTES;
 use super::session::Session;
 use wallaby_replica::files::Manifest;
 use wallaby_replica::{Scratch, SnapshotReader};
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::reported::Watchdog;
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_wal::PageNumber;
 
 /// The page file upload in progress, and the outcome of the previous one. Outlives sessions.

@@ -7,7 +7,7 @@ use wallaby_runtime::requests::RequestError;
 
 use super::limits::Limits;
 use wallaby_replica::Database;
-use wallaby_runtime::checks::Check;
+use wallaby_runtime::health::checks::Check;
 
 /// The resources, the schedule and the duties of one archiver.
 pub(crate) struct Policy {

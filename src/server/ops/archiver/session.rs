@@ -11,8 +11,8 @@ use wallaby_archive::{
 use super::context::{ArchiveError, ArchiveOptions, Context};
 use super::history;
 use wallaby_replica::Deltas;
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::reported::Watchdog;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// The end of the timeline that this node writes.
 pub(super) struct Session {

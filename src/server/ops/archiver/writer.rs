@@ -12,9 +12,9 @@ use super::page_upload::PageUploads;
 use super::session::Session;
 use super::{history, marks};
 use crate::idle_backoff::IdleBackoff;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::NodeCounter;
-use wallaby_runtime::reported::Watchdog;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::reported::Watchdog;
+use wallaby_runtime::status::counters::NodeCounter;
 
 /// Reports a step that hangs.
 pub(super) fn watchdog(context: &Context) -> Watchdog {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_runtime::config::unknown_field::UnknownField;
 
 /// An invalid `-disco-mode` or `-disco-config`.
 #[derive(Debug, thiserror::Error)]

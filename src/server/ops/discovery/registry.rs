@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 
 use super::DiscoveryOptions;
 use super::error::StoreError;
-use wallaby_runtime::blocking::blocking;
-use wallaby_runtime::bootstrap::DiscoveryResult;
+use wallaby_runtime::config::bootstrap::DiscoveryResult;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// The value of the leader key.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use super::Discovery;
 use super::registry::{RETRY_INTERVAL, Registry};
 use wallaby_replica::Database;
-use wallaby_runtime::blocking::blocking;
+use wallaby_runtime::tasks::blocking::blocking;
 
 /// A background task that keeps the leader key up to date. Stops when dropped.
 #[derive(Debug)]

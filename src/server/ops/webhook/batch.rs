@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use wallaby_pages::SpooledBytes;
-use wallaby_runtime::changes::ChangeEvent;
+use wallaby_runtime::requests::changes::ChangeEvent;
 use wallaby_sql::{Change, Value};
 
 use super::body::{self, Body};
@@ -211,7 +211,7 @@ impl Batch {
             row(&mut out, &change, ids_only)?;
             io::Result::Ok(out.into_inner()?)
         };
-        self.spool = wallaby_runtime::blocking::blocking(spill).await?;
+        self.spool = wallaby_runtime::tasks::blocking::blocking(spill).await?;
         Ok(())
     }
 

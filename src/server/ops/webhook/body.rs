@@ -49,7 +49,7 @@ impl Body {
         let end = self.range.end;
         let spooled = stream::iter(offsets).then(move |offset| {
             let spool = Arc::clone(&spool);
-            wallaby_runtime::blocking::blocking(move || chunk(&spool, offset, end))
+            wallaby_runtime::tasks::blocking::blocking(move || chunk(&spool, offset, end))
         });
         let envelope = stream::iter([Ok(self.envelope)]);
         envelope.chain(spooled).chain(stream::iter(rest.map(Ok)))

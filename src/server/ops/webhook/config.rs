@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::endpoint::{Endpoint, EndpointError, TlsOptions};
-use wallaby_runtime::unknown_field::UnknownField;
+use wallaby_runtime::config::unknown_field::UnknownField;
 
 /// The validated settings of the webhook.
 #[derive(Clone, Debug)]

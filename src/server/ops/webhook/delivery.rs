@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use wallaby_replica::ChangeFeed;
-use wallaby_runtime::changes::{
+use wallaby_runtime::health::checks::Problem;
+use wallaby_runtime::requests::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
-use wallaby_runtime::checks::Problem;
 
 use super::batch::{Batch, Encoder, Message, Unsent, is_large};
 use super::body::Body;

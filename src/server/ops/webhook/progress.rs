@@ -6,9 +6,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use wallaby_replica::Database;
-use wallaby_runtime::changes::ChangeStatus;
-use wallaby_runtime::checks::{Check, Problem};
-use wallaby_runtime::counters::Counters;
+use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::requests::changes::ChangeStatus;
+use wallaby_runtime::status::counters::Counters;
 
 use super::config::WebhookOptions;
 

@@ -66,7 +66,8 @@ impl Sink {
         body: Body,
     ) -> Result<(), SendError> {
         let Some(endpoint) = &options.endpoint else {
-            let written = wallaby_runtime::blocking::blocking(move || body.write_line()).await;
+            let written =
+                wallaby_runtime::tasks::blocking::blocking(move || body.write_line()).await;
             return written.map_err(SendError::Stdout);
         };
         // With a fixed timeout, a large enough commit could never be delivered.
@@ -110,7 +111,8 @@ impl Sink {
         stream.set_nodelay(true).map_err(SendError::Connect)?;
         if self.tls.is_none() {
             let endpoint = endpoint.clone();
-            self.tls = wallaby_runtime::blocking::blocking(move || endpoint.load_tls()).await?;
+            self.tls =
+                wallaby_runtime::tasks::blocking::blocking(move || endpoint.load_tls()).await?;
         }
         let Some(tls) = self.tls.clone() else {
             return Connection::open(stream).await;

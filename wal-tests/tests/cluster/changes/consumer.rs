@@ -7,7 +7,7 @@ use wal_tests::consumers::Mirror;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::seed::Random;
 use wallaby_replica::{BackupFormat, BackupRequest, Database};
-use wallaby_runtime::changes::{ChangeEvent, FeedError, FeedPosition, FeedStart, Gone};
+use wallaby_runtime::requests::changes::{ChangeEvent, FeedError, FeedPosition, FeedStart, Gone};
 use wallaby_sql::{Change, ResetReason};
 
 use super::fixture::feed_request;

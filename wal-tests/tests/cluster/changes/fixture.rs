@@ -3,7 +3,7 @@
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wallaby_host::HostConfig;
 use wallaby_replica::ChangeFeed;
-use wallaby_runtime::changes::{
+use wallaby_runtime::requests::changes::{
     ChangeEvent, Consumer, FeedError, FeedPosition, FeedRequest, FeedStart, Gone,
 };
 use wallaby_sql::{Change, Value};

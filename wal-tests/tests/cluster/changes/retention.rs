@@ -5,7 +5,7 @@ use std::time::Duration;
 use wal_tests::in_process::InProcessCluster;
 use wal_tests::subprocess::simulated;
 use wallaby_host::HostConfig;
-use wallaby_runtime::changes::{FeedPosition, FeedStart, Gone, Retention};
+use wallaby_runtime::requests::changes::{FeedPosition, FeedStart, Gone, Retention};
 
 use super::fixture::{
     assert_feed, commit, crash_all, drain, insert, large_insert, now, open, purge, read, read_from,

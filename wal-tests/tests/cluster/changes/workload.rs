@@ -6,7 +6,7 @@ use std::time::Duration;
 use wal_tests::in_process::{Incarnation, SharedNode, current, session_request, step};
 use wal_tests::seed::Random;
 use wallaby_runtime::requests::SqlRequest;
-use wallaby_runtime::session::Session;
+use wallaby_runtime::requests::session::Session;
 use wallaby_sql::{RequestKind, RqliteProgram};
 
 pub(super) const SCHEMA: [&str; 11] = [

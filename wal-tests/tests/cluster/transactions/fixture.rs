@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT, session_request, step};
 use wallaby_host::HostConfig;
-use wallaby_runtime::session::Session;
+use wallaby_runtime::requests::session::Session;
 use wallaby_sql::{ErrorCode, StepOutcome, Value};
 
 pub(crate) use crate::in_flight::fixture::others;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use wal_tests::in_process::WAIT_TIMEOUT;
 use wal_tests::subprocess::simulated;
-use wallaby_runtime::session::TransactionLimits;
+use wallaby_runtime::requests::session::TransactionLimits;
 use wallaby_sql::ErrorCode;
 
 use super::fixture::{

@@ -13,12 +13,12 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
 use crate::reads::ReadIndexKey;
 use crate::replica::Replica;
-use wallaby_runtime::active_requests;
+use wallaby_runtime::auth::client::cancel_token;
 use wallaby_runtime::auth::{Permission, SessionLevel};
-use wallaby_runtime::client::cancel_token;
-use wallaby_runtime::outcomes::{Attempt, RequestClass, first_fault};
+use wallaby_runtime::health::outcomes::{Attempt, RequestClass, first_fault};
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::session::{TransactionHandle, TransactionId, TransactionState};
 use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
-use wallaby_runtime::session::{TransactionHandle, TransactionId, TransactionState};
 use wallaby_sql::{
     ErrorCode, Execution, Locking, Plan, Program, Progress, RequestKind, Segment, StepError,
     StepOutcome, StepResult, Stop,

@@ -27,12 +27,13 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{ReplayRequest, SessionOperation, SessionReply};
 use crate::replica::Replica;
 use wallaby_runtime::auth::SessionLevel;
-use wallaby_runtime::counters::NodeCounter;
+use wallaby_runtime::peers::message;
 use wallaby_runtime::requests::RequestError;
-use wallaby_runtime::session::{
+use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::session::{
     TransactionHandle, TransactionId, TransactionState, UnlockedTransaction,
 };
-use wallaby_runtime::{active_requests, message};
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_sql::{
     Boundary, CommitTag, ErrorCode, Execution, Fallback, History, Locking, Plan, Progress,
     RandomSecret, Replay, ReplayMode, Segment, Step, StepAction, StepError, StepOutcome, Stop,

@@ -8,7 +8,7 @@ use super::super::storage::Open;
 use super::{Checkpointer, Drain, Next, PendingRequest, RETRY, RETRY_REQUESTED, is_large};
 use wallaby_pages::Wait;
 use wallaby_runtime::status::CheckpointResult;
-use wallaby_runtime::timers::Polling;
+use wallaby_runtime::tasks::timers::Polling;
 use wallaby_wal::Position;
 
 impl Checkpointer<'_> {

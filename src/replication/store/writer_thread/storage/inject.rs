@@ -7,8 +7,8 @@ use crate::spool::{Spool, remove_installed};
 use crate::watches::DurableCheckpoint;
 use wallaby_pages::{Change, CorruptPage, Database, DiskTarget, disk_call};
 use wallaby_raft_log::codec::encode_membership;
-use wallaby_runtime::counters::NodeCounter;
 use wallaby_runtime::error::Error;
+use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_wal::{Delta, Fence, PageNumber, Position};
 
 impl Storage<'_> {

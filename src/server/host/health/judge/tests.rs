@@ -13,7 +13,7 @@ use crate::peers::messages::Evidence;
 use crate::peers::nodes::Node;
 use crate::record::Source;
 use Change::*;
-use wallaby_runtime::checks::{Severity, Topic};
+use wallaby_runtime::health::checks::{Severity, Topic};
 use wallaby_runtime::status::MemberStatus;
 
 /// A deviation from a healthy cluster. A leading number is the name and the Raft ID of a node.

@@ -181,7 +181,7 @@ async fn connect(options: OtlpOptions) -> Result<TokioIo<Box<dyn Stream>>, tower
     };
     let (host, _) = options.endpoint.rsplit_once(':').unwrap_or_default();
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let mut config = wallaby_runtime::blocking::blocking(move || tls.config()).await?;
+    let mut config = wallaby_runtime::tasks::blocking::blocking(move || tls.config()).await?;
     config.alpn_protocols = vec![H2.to_vec()];
     let connector = TlsConnector::from(Arc::new(config));
     Ok(TokioIo::new(Box::new(

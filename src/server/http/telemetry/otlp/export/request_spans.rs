@@ -13,7 +13,7 @@ use super::values::{SAMPLED, attribute, number, unix_ns};
 use crate::server::body::Body;
 use crate::server::options::HttpOptions;
 use crate::server::routes::{self, Endpoint};
-use wallaby_runtime::bounded_queue::BoundedQueue;
+use wallaby_runtime::memory::bounded_queue::BoundedQueue;
 use wallaby_sql::RequestKind;
 use wallaby_transport::GroupId;
 

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::audit::AuditEvent;
+use crate::auth::audit::AuditEvent;
+use crate::auth::authorizer::Authorizer;
+use crate::auth::logins::LoginError;
 use crate::auth::{Credentials, Permission, SessionOptions, UserDatabases, address_group};
-use crate::authorizer::Authorizer;
-use crate::events::EventKind;
-use crate::logins::LoginError;
+use crate::status::events::EventKind;
 use wallaby_sql::CancelToken;
 
 tokio::task_local! {

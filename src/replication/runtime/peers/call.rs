@@ -14,8 +14,8 @@ use bytes::Bytes;
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::blocking::blocking;
-use crate::message::{self, DecodeError};
+use crate::peers::message::{self, DecodeError};
+use crate::tasks::blocking::blocking;
 use wallaby_transport::{
     FrameReader, FrameWriter, Peer, Priority, ProtocolVersion, TransportError,
 };
@@ -131,11 +131,11 @@ pub trait Call: Request {
 #[macro_export]
 macro_rules! request {
     ($kind:ident, $priority:ident, $request:ty $(=> $response:ty)?) => {
-        impl $crate::call::Request for $request {
-            const KIND: $crate::call::Kind = $crate::call::Kind::$kind;
+        impl $crate::peers::call::Request for $request {
+            const KIND: $crate::peers::call::Kind = $crate::peers::call::Kind::$kind;
             const PRIORITY: wallaby_transport::Priority = wallaby_transport::Priority::$priority;
         }
-        $(impl $crate::call::Call for $request {
+        $(impl $crate::peers::call::Call for $request {
             type Response = $response;
         })?
     };

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::checks::{Check, Problem, Severity};
+use crate::health::checks::{Check, Problem, Severity};
 
 /// The problems reported on this node.
 #[derive(Default)]

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Credentials;
-use crate::idempotency_key::IdempotencyKey;
+use crate::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::CancelToken;
 
 tokio::task_local! {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::checks::Problem;
+use crate::health::checks::Problem;
 
 /// The last reopening of a database, the last corruption that was discarded from its log, and
 /// whether its deleted file has yet to be saved.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::promises::Promise;
+use crate::health::promises::Promise;
 
 /// Defines [`Check`] and its names from one list.
 macro_rules! checks {

@@ -5,10 +5,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::active_requests::RequestInfo;
 use crate::auth::Credentials;
-use crate::idempotency_key::IdempotencyKey;
-use crate::message;
+use crate::peers::message;
+use crate::requests::active_requests::RequestInfo;
+use crate::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::{ErrorCode, History, Segment, SessionState, Step};
 
 /// The state of one client connection between two requests.

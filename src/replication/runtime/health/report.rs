@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::active_requests::SlowWrite;
-use crate::checks::{Check, Effect, Problem, Severity, Topic};
-use crate::mounts::MountsStatus;
-use crate::promises::{Judgement, Promise, Promises, Verdict};
+use crate::health::checks::{Check, Effect, Problem, Severity, Topic};
+use crate::health::promises::{Judgement, Promise, Promises, Verdict};
+use crate::requests::active_requests::SlowWrite;
+use crate::status::mounts::MountsStatus;
 use wallaby_transport::GroupId;
 
 /// How a node was started with respect to `-archive` or `-auto-backup`.

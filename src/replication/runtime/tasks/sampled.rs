@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::blocking::blocking;
+use crate::tasks::blocking::blocking;
 
 /// The last measurement of a value. Refreshing it occupies at most one thread at a time.
 #[derive(Debug, Default)]

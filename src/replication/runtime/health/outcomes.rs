@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::active_requests::{self, Execution};
 use crate::counted;
-use crate::counters::{Count, Counters};
+use crate::requests::active_requests::{self, Execution};
 use crate::requests::{RequestError, SqlResponse, WriteSummary};
+use crate::status::counters::{Count, Counters};
 use wallaby_sql::{ErrorCode, StepError};
 
 counted! {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use crate::checks::Problem;
+use crate::health::checks::Problem;
 use wallaby_pages::DiskCalls;
 
 /// What a host observes about its threads. It affects the health of each of its databases.

@@ -23,9 +23,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::audit::{AuditEvent, AuditKind, AuditLog};
+use crate::auth::audit::{AuditEvent, AuditKind, AuditLog};
 use crate::auth::{CredentialStore, Credentials, PasswordCheck, PasswordProbe, address_group};
-use crate::blocking::blocking;
+use crate::tasks::blocking::blocking;
 
 /// Why credentials were not accepted.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]

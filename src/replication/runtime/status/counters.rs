@@ -92,7 +92,7 @@ macro_rules! counted {
             $($(#[doc = $about_one])+ $variant,)*
         }
 
-        impl $crate::counters::Counted for $name {
+        impl $crate::status::counters::Counted for $name {
             const NAMES: &'static [(&'static str, &'static str, &'static str)] =
                 &[$(($map, $shown, concat!($($about_one),+)),)*];
 

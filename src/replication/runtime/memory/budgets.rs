@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::pool::Pool;
+use crate::memory::pool::Pool;
 
 /// What a host lets one database use. A pool limits what the database holds for long. A semaphore
 /// gives turns, in order of arrival, to work that ends by itself.

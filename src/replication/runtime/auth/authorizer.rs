@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::audit::{AuditEvent, AuditKind, AuditLog};
+use crate::auth::audit::{AuditEvent, AuditKind, AuditLog};
+use crate::auth::client::{Client, Login};
+use crate::auth::logins::{LoginError, Logins};
 use crate::auth::{CredentialStore, Credentials, DatabaseScope, Permission, UserDatabases};
-use crate::client::{Client, Login};
-use crate::events::{EventKind, Events};
-use crate::logins::{LoginError, Logins};
 use crate::memory::MemoryLimit;
+use crate::status::events::{EventKind, Events};
 use wallaby_sql::Access;
 
 /// The credential store of a node, with its logins, audit log and events, applied to one database.

@@ -1,0 +1,4 @@
+//! Requests between nodes, and their encoding.
+
+pub mod call;
+pub mod message;
