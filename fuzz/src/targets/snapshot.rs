@@ -65,7 +65,7 @@ fn repair(frame: &mut [u8], size: PageSize) {
     }
 }
 
-/// Encodes the manifest (`store/manifest.rs`) of a nine-page database.
+/// Encodes the manifest (`store/snapshot/manifest.rs`) of a nine-page database.
 pub(crate) fn manifest(page_size: u32) -> Vec<u8> {
     let membership = codec::encode_membership(&StoredMembership::default());
     let mut bytes = vec![0x8e, b'W', b'L', b'B', b'S', b'N', b'\n', 0x1a, 2, 0, 0, 0];

@@ -21,7 +21,7 @@ use wallaby_raft_log::{Member, Membership, Role};
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::members::{active_member, is_fully_joined};
+use wallaby_store::apply::members::{active_member, is_fully_joined};
 use wallaby_transport::Endpoint;
 
 /// Handles join requests and serializes membership changes.

@@ -16,9 +16,9 @@ use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::timers::Timer;
-use wallaby_store::disk_space::{BlockedOperation, DiskSpace, reserve};
+use wallaby_store::disk::space::{BlockedOperation, DiskSpace, reserve};
 use wallaby_store::open::Store;
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 
 /// Keeps leadership away from a full disk.
 pub(crate) struct DiskMonitor {

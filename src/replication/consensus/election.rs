@@ -30,7 +30,7 @@ use wallaby_raft_log::{TypeConfig, Vote};
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::identity::random_u64;
+use wallaby_store::data_dir::identity::random_u64;
 use wallaby_store::open::Store;
 
 /// The election in which this node has last voted.

@@ -45,9 +45,9 @@ use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::apply::StateMachine;
+use wallaby_store::commit::proposer::Leadership;
+use wallaby_store::disk::reservation::Reservation;
 use wallaby_store::open::Store;
-use wallaby_store::proposer::Leadership;
-use wallaby_store::reservation::Reservation;
 use wallaby_transport::{BoxFuture, GroupId};
 use wallaby_wal::{ClusterVersion, Settings};
 

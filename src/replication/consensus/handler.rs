@@ -28,14 +28,14 @@ use wallaby_raft_log::{Entry, LeaderId, TypeConfig, Vote, log_id_of};
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::Rejection;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::hash_chain::{HashChain, HashConflict};
-use wallaby_store::manifest::Manifest;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::apply::hash_chain::{HashChain, HashConflict};
+use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
 use wallaby_store::reply_cache::ReplyCache;
-use wallaby_store::watches::Watches;
+use wallaby_store::snapshot::manifest::Manifest;
 use wallaby_store::writer_thread::WriterHandle;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::{FrameReader, FrameWriter, PeerReplica, TransportError};
 
 /// Validates each message, and passes it to Raft.

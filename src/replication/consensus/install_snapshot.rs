@@ -8,7 +8,7 @@ use crate::peers::wire::WireVote;
 use crate::raft::{Raft, agree};
 use wallaby_raft_log::{Snapshot, SnapshotMeta, TypeConfig, Vote, log_id_of};
 use wallaby_store::apply::SnapshotData;
-use wallaby_store::received_snapshot::ReceivedSnapshot;
+use wallaby_store::snapshot::received::ReceivedSnapshot;
 
 /// Installs a verified snapshot that was sent under `vote`, and returns this node's vote.
 pub(crate) async fn install(

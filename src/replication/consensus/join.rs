@@ -42,9 +42,9 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::{CallError, Rejection, call};
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
+use wallaby_store::apply::members::is_fully_joined;
 use wallaby_store::data_dir::REJOINED;
-use wallaby_store::identity::write_durably;
-use wallaby_store::members::is_fully_joined;
+use wallaby_store::data_dir::identity::write_durably;
 use wallaby_transport::{Endpoint, Peer};
 
 /// This node's status in its local copy of the membership.

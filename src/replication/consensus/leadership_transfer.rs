@@ -22,8 +22,8 @@ use crate::resignation::Resignation;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::in_flight::InFlight;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::commit::in_flight::InFlight;
 use wallaby_store::open::Store;
 use wallaby_transport::BoxFuture;
 

@@ -21,7 +21,7 @@ use wallaby_raft_log::LeaderId;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
-use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
 use wallaby_store::open::Store;
 
 /// A leader's statement to one member that it still leads.

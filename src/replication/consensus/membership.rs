@@ -26,7 +26,7 @@ use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::{CallError, call};
 use wallaby_runtime::tasks::blocking::blocking_in_place;
-use wallaby_store::identity::{Identity, random_u64};
+use wallaby_store::data_dir::identity::{Identity, random_u64};
 use wallaby_transport::{Endpoint, TransportError};
 use wallaby_wal::{ClusterId, ClusterVersion};
 

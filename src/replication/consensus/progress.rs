@@ -26,11 +26,11 @@ use wallaby_runtime::peers::call::{CallError, Rejection, call};
 use wallaby_runtime::request;
 use wallaby_runtime::status::{MemberStatus, Progress};
 use wallaby_runtime::tasks::timers::{Polling, Timer};
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::disk_space::{DiskSpace, PURGE_TIMEOUT};
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::disk::reservation::{Offer, Reservation};
+use wallaby_store::disk::space::{DiskSpace, PURGE_TIMEOUT};
 use wallaby_store::open::Store;
-use wallaby_store::reservation::{Offer, Reservation};
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::TransportError;
 
 /// A node's report of its own progress.

@@ -9,7 +9,7 @@
 //! low space; otherwise it is proposed and waits for a quorum as usual.
 //!
 //! Voters that lack the space purge their logs before a transaction is rejected. A transaction that
-//! grows the database must also leave their working space intact; see `store/disk_space.rs`.
+//! grows the database must also leave their working space intact; see `store/disk/space.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -22,10 +22,10 @@ use crate::consensus::Consensus;
 use crate::progress::MembersProgress;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::disk_space::{DiskSpace, UNOFFERED_BYTES};
+use wallaby_store::disk::reservation::{Offer, Reservation};
+use wallaby_store::disk::space::{DiskSpace, UNOFFERED_BYTES};
 use wallaby_store::open::Store;
-use wallaby_store::reservation::{Offer, Reservation};
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 
 /// A transaction was rejected because too few voters have the disk space for it.
 #[derive(Debug, thiserror::Error)]
@@ -260,7 +260,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use wallaby_store::reservation::FreeSpace;
+    use wallaby_store::disk::reservation::FreeSpace;
 
     #[test]
     fn rejects_only_on_reported_low_space() {

@@ -9,7 +9,7 @@ use openraft::{Instant as _, LinearizerOption};
 
 use wallaby_raft_log::{LogId, Membership, TypeConfig};
 use wallaby_store::apply::StateMachine;
-use wallaby_store::members::KnownMembership;
+use wallaby_store::apply::members::KnownMembership;
 
 /// The openraft handle, with Wallaby's type configuration and state machine.
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;

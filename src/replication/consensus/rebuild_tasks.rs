@@ -12,10 +12,10 @@ use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
-use wallaby_store::hash_chain::RESTART_ADVICE;
-use wallaby_store::member_list::MemberList;
-use wallaby_store::members::is_fully_joined;
-use wallaby_store::rebuild::{finish, schedule};
+use wallaby_store::apply::hash_chain::RESTART_ADVICE;
+use wallaby_store::apply::members::is_fully_joined;
+use wallaby_store::data_dir::member_list::MemberList;
+use wallaby_store::recovery::rebuild::{finish, schedule};
 use wallaby_store::repair::Repairs;
 
 /// Keeps the `members` file in sync with the membership, so that a node with corrupt data can still

@@ -12,7 +12,7 @@ use wallaby_runtime::peers::call::{Call, call};
 use wallaby_runtime::request;
 use wallaby_runtime::status::events::{Event, Events};
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
 
 request!(Events, Data, EventsRequest => Vec<Event>);
 request!(Samples, Data, SamplesRequest => Vec<String>);

@@ -55,10 +55,10 @@ use wallaby_runtime::config::bootstrap::Recovery;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::identity::Identity;
-use wallaby_store::rebuild;
+use wallaby_store::data_dir::identity::Identity;
+use wallaby_store::recovery::rebuild;
+use wallaby_store::recovery::replay::READ_BYTES;
 use wallaby_store::recovery::{Recovered, is_log_lost, reconcile, recover, recover_without_log};
-use wallaby_store::replay::READ_BYTES;
 use wallaby_wal::ClusterId;
 
 /// Completes any recovery that a crash interrupted, then performs the recovery requested in

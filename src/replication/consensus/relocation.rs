@@ -22,7 +22,7 @@ use wallaby_pages::{CheckpointRecord, StartLock};
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::peers::call::call;
-use wallaby_store::member_list::MemberList;
+use wallaby_store::data_dir::member_list::MemberList;
 use wallaby_transport::Endpoint;
 
 /// Rejects a copy of a member that is running, or that was running when the copy was made. Must be

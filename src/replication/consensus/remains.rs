@@ -22,7 +22,7 @@ use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
-use wallaby_store::rebuild;
+use wallaby_store::recovery::rebuild;
 use wallaby_transport::Endpoint;
 use wallaby_wal::DeltaHeader;
 

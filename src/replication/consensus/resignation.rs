@@ -25,7 +25,7 @@ use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
-use wallaby_store::members::is_quorum;
+use wallaby_store::apply::members::is_quorum;
 
 /// Asks for a member's latest sync.
 #[derive(Debug, Deserialize, Serialize)]

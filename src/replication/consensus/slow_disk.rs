@@ -23,12 +23,12 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::directory_probe::DirectoryProbe;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::members::is_quorum;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::apply::members::is_quorum;
+use wallaby_store::disk::directory_probe::DirectoryProbe;
+use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 
 /// Keeps the evidence about the host's disk recent, also without writes. Runs until the log closes
 /// or fails.

@@ -41,10 +41,10 @@ use crate::raft::agree;
 use wallaby_raft_log::{
     Entry, LeaderId, LogId, Membership, StoredMembership, TypeConfig, Vote, log_id_of,
 };
-use wallaby_store::identity::own_cluster;
-use wallaby_store::manifest::Manifest;
-use wallaby_store::members::MembershipView;
+use wallaby_store::apply::members::MembershipView;
+use wallaby_store::data_dir::identity::own_cluster;
 use wallaby_store::reply_cache::is_valid_metadata;
+use wallaby_store::snapshot::manifest::Manifest;
 use wallaby_transport::PeerReplica;
 use wallaby_wal::{ClusterId, Delta};
 

@@ -65,10 +65,10 @@ use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::disk_space::{reserve, upload_reserve};
-use wallaby_store::scratch::free_bytes;
+use wallaby_store::data_dir::scratch::free_bytes;
+use wallaby_store::data_dir::upload::Upload;
+use wallaby_store::disk::space::{reserve, upload_reserve};
 use wallaby_store::snapshot::SnapshotReader;
-use wallaby_store::upload::Upload;
 use wallaby_transport::BoxFuture;
 
 /// A cheap handle to a database. It stays valid while the replica is reopened, and sends each

@@ -29,10 +29,10 @@ use wallaby_consensus::remains::RemainsRequest;
 use wallaby_consensus::resignation::SyncTimeRequest;
 use wallaby_consensus::rollback::{HasCommitRequest, LogEndRequest};
 use wallaby_runtime::peers::call::{Call, CallError, Kind, Request};
-use wallaby_store::identity::Identity;
-use wallaby_store::manifest::Manifest;
+use wallaby_store::data_dir::identity::Identity;
 use wallaby_store::repair::{AppliedIndexRequest, MissingPagesRequest, PagesRequest};
-use wallaby_store::spool::{IncomingPages, Spool};
+use wallaby_store::snapshot::manifest::Manifest;
+use wallaby_store::snapshot::spool::{IncomingPages, Spool};
 use wallaby_transport::{ProtocolVersion, VersionRange};
 use wallaby_wal::{PageNumber, PageSize};
 

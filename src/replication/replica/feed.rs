@@ -24,12 +24,12 @@ use wallaby_runtime::environment::Environment;
 use wallaby_runtime::memory::pool::Share;
 use wallaby_runtime::requests::changes::FeedPosition;
 use wallaby_runtime::requests::consumers::Consumers;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::hash_chain::HashChain;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::apply::hash_chain::HashChain;
+use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
 use wallaby_store::settings::SettingsStore;
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_wal::Position;
 
 /// Serves this replica's log to the consumers of its changes.

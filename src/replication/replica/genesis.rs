@@ -10,8 +10,8 @@ use wallaby_pages::{AutoVacuum, genesis_page};
 use wallaby_raft_log::{LeaderId, ProposalResponder};
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy};
 use wallaby_runtime::environment::Environment;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::gate::Origin;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::commit::gate::Origin;
 use wallaby_store::open::Store;
 use wallaby_wal::{
     Chunk, ClusterVersion, DatabaseHash, DeltaHeader, DeltaWriter, Encoding, PageCount, PageHash,

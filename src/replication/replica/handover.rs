@@ -9,7 +9,7 @@ use crate::mount_registry::MountRegistry;
 use wallaby_consensus::leadership_transfer::TransferHooks;
 use wallaby_runtime::status::ArchiveStatus;
 use wallaby_store::transaction::lost;
-use wallaby_store::transactions::Transactions;
+use wallaby_store::transaction::registry::Transactions;
 use wallaby_transport::BoxFuture;
 
 /// Tells consensus about the archive, transactions and mounts, which it does not know.

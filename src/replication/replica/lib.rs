@@ -70,24 +70,24 @@ pub use slot::{DirectoryLock, Resources, Slot};
 pub use wallaby_consensus::host_heartbeats;
 pub use wallaby_consensus::remains::Reach;
 pub use wallaby_raft_log::log::SegmentName;
+pub use wallaby_store::commit::stages::Stage;
+pub use wallaby_store::commit::traced::{TracedStage, TracedStages};
+pub use wallaby_store::data_dir::member_list::has_joined;
+pub use wallaby_store::data_dir::scratch::Scratch;
+pub use wallaby_store::data_dir::upload::{Content, Upload};
 pub use wallaby_store::data_dir::{check_auth, record_auth, take_data_dir};
-pub use wallaby_store::disk_space::reserve as disk_reserve_bytes;
-pub use wallaby_store::disk_watch::DISK_WATCH_INTERVAL;
-pub use wallaby_store::member_list::has_joined;
-pub use wallaby_store::rebuild::{describe as describe_corruption, seed_spool};
-pub use wallaby_store::scratch::Scratch;
-pub use wallaby_store::scrub_files;
+pub use wallaby_store::disk::space::reserve as disk_reserve_bytes;
+pub use wallaby_store::disk::watch::DISK_WATCH_INTERVAL;
+pub use wallaby_store::recovery::rebuild::{describe as describe_corruption, seed_spool};
+pub use wallaby_store::repair::scrub_files;
 pub use wallaby_store::snapshot::SnapshotReader;
-pub use wallaby_store::stages::Stage;
-pub use wallaby_store::traced::{TracedStage, TracedStages};
-pub use wallaby_store::upload::{Content, Upload};
 pub use wallaby_store::writer_thread::CheckpointError;
 
 /// Read-only access to the files of a data directory, for inspection tools. The directory may be in
 /// use by a running node.
 pub mod files {
     pub use wallaby_store::data_dir::REJOINED;
-    pub use wallaby_store::identity::{FILE as IDENTITY, Identity};
-    pub use wallaby_store::manifest::{Manifest, ManifestError};
-    pub use wallaby_store::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
+    pub use wallaby_store::data_dir::identity::{FILE as IDENTITY, Identity};
+    pub use wallaby_store::snapshot::manifest::{Manifest, ManifestError};
+    pub use wallaby_store::snapshot::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
 }

@@ -42,13 +42,13 @@ use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlRespo
 use wallaby_runtime::tasks::blocking::{blocking, isolated};
 use wallaby_runtime::tasks::timers::{Timer, Timers};
 use wallaby_sql::{CancelToken, Program, RequestKind, StatementResult, Value};
-use wallaby_store::disk_space::{DiskSpace, reserve};
+use wallaby_store::data_dir::upload::{Upload, failed};
+use wallaby_store::disk::space::{DiskSpace, reserve};
 use wallaby_store::open::Store;
 use wallaby_store::reply_cache::{CacheLookup, ReplyCache};
 use wallaby_store::settings::SettingsStore;
-use wallaby_store::upload::{Upload, failed};
-use wallaby_store::watches::Watches;
 use wallaby_store::write::{WriteQueue, served};
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_store::writer_thread::{Load, LoadKind, LoadSource, WriterHandle};
 use wallaby_transport::{Endpoint, FrameReader, FrameWriter, TransportError};
 use wallaby_wal::Settings;

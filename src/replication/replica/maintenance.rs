@@ -24,12 +24,12 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::status::{ArchiveStatus, CheckpointResult};
 use wallaby_runtime::tasks::sampled::Sampled;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::disk_space::DiskSpace;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
 use wallaby_store::repair::Repairs;
-use wallaby_store::transactions::Transactions;
-use wallaby_store::watches::Watches;
+use wallaby_store::transaction::registry::Transactions;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_store::writer_thread::{CheckpointError, Job, WriterHandle};
 
 /// Why a manual checkpoint or log purge failed.

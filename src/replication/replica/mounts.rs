@@ -36,13 +36,13 @@ use wallaby_runtime::environment::Environment;
 use wallaby_runtime::memory::pool::{Pool, Share};
 use wallaby_runtime::status::mounts::MountsStatus;
 use wallaby_runtime::tasks::Tasks;
-use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
 use wallaby_store::open::Store;
 use wallaby_store::settings::SettingsStore;
-use wallaby_store::transactions::Transactions;
-use wallaby_store::watches::Watches;
+use wallaby_store::transaction::registry::Transactions;
 use wallaby_store::write::WriteQueue;
 use wallaby_store::writer_thread::WriterHandle;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::BoxFuture;
 use wallaby_wal::ClusterVersion;
 

@@ -47,13 +47,13 @@ use wallaby_runtime::requests::{
     Freshness, LeaderError, Level, RequestError, SqlRequest, SqlResponse,
 };
 use wallaby_sql::{CancelToken, HeldReader, Program, Reply};
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::in_flight::{ChunkedPhase, InFlight};
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::commit::in_flight::{ChunkedPhase, InFlight};
+use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
 use wallaby_store::repair::Repairs;
-use wallaby_store::watches::Watches;
 use wallaby_store::write::served;
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::BoxFuture;
 use wallaby_wal::Position;
 

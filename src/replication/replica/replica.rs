@@ -31,7 +31,7 @@ use wallaby_runtime::environment::Environment;
 use wallaby_runtime::requests::active_requests::ActiveRequests;
 use wallaby_runtime::status::SqliteInfo;
 use wallaby_store::open::Store;
-use wallaby_store::repair_task;
+use wallaby_store::repair::task;
 use wallaby_store::write::WriteQueue;
 
 /// An open database. It only holds its parts together, and none of them refers back to it.
@@ -63,7 +63,7 @@ impl Replica {
     pub(crate) fn start_tasks(self: &Arc<Self>, was_closed: bool) {
         let Self { env, store, .. } = &**self;
         let tasks = &env.tasks;
-        let repair = repair_task::run(
+        let repair = task::run(
             Arc::clone(&store.repairs),
             Arc::clone(&store.writer_thread),
             Arc::clone(&env.health),

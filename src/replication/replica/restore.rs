@@ -25,10 +25,10 @@ use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::checks::Check;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::timers::Timer;
-use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
 use wallaby_store::open::Store;
 use wallaby_store::settings::SettingsStore;
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 
 /// Whether the database must still be restored, by this node or by another.
 pub(crate) struct Restore {

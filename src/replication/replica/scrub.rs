@@ -20,12 +20,12 @@ use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::member_list::MemberList;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::data_dir::member_list::MemberList;
 use wallaby_store::open::Store;
 use wallaby_store::repair::Repairs;
+use wallaby_store::repair::scrub_files;
 use wallaby_store::reply_cache::{self, ReplyCache};
-use wallaby_store::scrub_files;
 use wallaby_store::settings::SettingsStore;
 use wallaby_store::writer_thread::{Job, WriterHandle};
 

@@ -25,7 +25,7 @@ use wallaby_runtime::status::MemberStatus;
 use wallaby_sql::{Program, RequestKind};
 use wallaby_store::open::Store;
 use wallaby_store::settings::{Change, SettingsStore};
-use wallaby_store::transactions::Transactions;
+use wallaby_store::transaction::registry::Transactions;
 use wallaby_store::write::WriteQueue;
 use wallaby_wal::{ClusterId, ClusterVersion, SessionSecret};
 

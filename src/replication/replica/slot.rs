@@ -42,9 +42,9 @@ use wallaby_runtime::status::ArchiveStatus;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_runtime::tasks::Tasks;
 use wallaby_sql::ReaderThreads;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::disk_watch::CallAges;
-use wallaby_store::traced::TracedStages;
+use wallaby_store::commit::traced::TracedStages;
+use wallaby_store::disk::space::DiskSpace;
+use wallaby_store::disk::watch::CallAges;
 use wallaby_transport::{Endpoint, GroupId};
 
 /// What a host lends to each of its databases, besides its runtime.

@@ -29,19 +29,19 @@ use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::{
     ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment, StepError, Stop,
 };
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::hold_timer::HoldTimer;
-use wallaby_store::in_flight::InFlight;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::commit::in_flight::InFlight;
 use wallaby_store::open::Store;
 use wallaby_store::reply_cache::{CacheLookup, ReplyCache};
+use wallaby_store::transaction::hold_timer::HoldTimer;
+use wallaby_store::transaction::registry::Transactions;
 use wallaby_store::transaction::{
     Ending, Location, SegmentGuard, Transaction, TransactionJob, cancelled, ended_earlier, expired,
     lost,
 };
-use wallaby_store::transactions::Transactions;
-use wallaby_store::watches::Watches;
 use wallaby_store::write::WriteQueue;
 use wallaby_store::write::batch::{Begin, LockRequest};
+use wallaby_store::writer_thread::watches::Watches;
 use wallaby_store::writer_thread::{Job, WriterHandle};
 use wallaby_wal::Position;
 

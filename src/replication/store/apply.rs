@@ -8,6 +8,11 @@
 //! `apply` earlier, but recovery could not account for a page that reached the database before its
 //! log record.
 
+pub mod applied_state;
+pub(crate) mod chunks;
+pub mod hash_chain;
+pub mod members;
+
 use std::fmt::Display;
 use std::io;
 use std::path::PathBuf;
@@ -21,23 +26,23 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use crate::applied_state::AppliedStateTracker;
-use crate::chunks::StagedChunks;
-use crate::disk_space::DiskSpace;
-use crate::disk_watch::write_back_time;
-use crate::gate::Origin;
-use crate::hash_chain::{HashChain, RESTART_ADVICE};
-use crate::in_flight::InFlight;
-use crate::members::{describe_changes, is_fully_joined};
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::apply::chunks::StagedChunks;
+use crate::apply::hash_chain::{HashChain, RESTART_ADVICE};
+use crate::apply::members::{describe_changes, is_fully_joined};
+use crate::commit::gate::Origin;
+use crate::commit::in_flight::InFlight;
+use crate::commit::stages::{Stage, Stages};
+use crate::disk::reservation::Reservation;
+use crate::disk::space::DiskSpace;
+use crate::disk::watch::write_back_time;
 use crate::open::Store;
-use crate::rebuild;
-use crate::received_snapshot::ReceivedSnapshot;
+use crate::recovery::rebuild;
 use crate::repair::Repairs;
 use crate::reply_cache::{self, ReplyCache};
-use crate::reservation::Reservation;
 use crate::settings::SettingsStore;
-use crate::stages::{Stage, Stages};
-use crate::watches::DurableCheckpoint;
+use crate::snapshot::received::ReceivedSnapshot;
+use crate::writer_thread::watches::DurableCheckpoint;
 use crate::writer_thread::{Job, WriterHandle};
 use wallaby_mutants::Bug;
 use wallaby_pages::Publisher;

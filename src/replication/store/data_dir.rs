@@ -3,14 +3,20 @@
 //! A node uses only a directory that is unused or already belongs to it. Otherwise it could
 //! overwrite another program's files, or mistake them for its own.
 
+pub mod identity;
+pub mod member_list;
+pub mod scratch;
+pub mod upload;
+
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use crate::identity::{self, Identity};
-use crate::{rebuild, reply_cache, settings};
+use crate::data_dir::identity::Identity;
+use crate::recovery::rebuild;
+use crate::{reply_cache, settings};
 use wallaby_pages::{CheckpointRecord, StartLock};
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig, check};
 use wallaby_runtime::error::Error;

@@ -8,6 +8,11 @@
 //! checkpoints the whole WAL when its last connection closes, so the main file then matches a later
 //! entry. Recovery hashes the file to find that entry in the log.
 
+pub(crate) mod commit_hint;
+pub mod rebuild;
+mod redo_start;
+pub mod replay;
+
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,16 +20,16 @@ use std::sync::Arc;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
 
-use crate::applied_state::AppliedLogState;
-use crate::identity::{Identity, random_u64, write_durably};
-use crate::member_list::MemberList;
-use crate::received_snapshot::install_in_place;
-use crate::redo_start::RedoStart;
-use crate::replay::Replay;
+use crate::apply::applied_state::AppliedLogState;
+use crate::data_dir::identity::{Identity, random_u64, write_durably};
+use crate::data_dir::member_list::MemberList;
+use crate::disk::watched_files::Watched;
+use crate::recovery::redo_start::RedoStart;
+use crate::recovery::replay::Replay;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
-use crate::spool::{Spool, remove_installed};
-use crate::watched_files::Watched;
+use crate::snapshot::received::install_in_place;
+use crate::snapshot::spool::{Spool, remove_installed};
 use wallaby_pages::{CheckpointRecord, PageHashes, Salvage, StartLock, is_remnant};
 use wallaby_pages::{Directory, DiskTarget, disk_call};
 use wallaby_raft_log::codec::{decode_membership, encode_membership};
@@ -101,7 +106,7 @@ pub fn recover(
     let (log, prefix) = Log::open_intact_suffix(&files, identity, options.log_options())?;
     // Uploads and backups outlive a replica. The log's lock shows that no other process has any.
     if is_first {
-        crate::spool::remove_scratch_files(dir)?;
+        crate::snapshot::spool::remove_scratch_files(dir)?;
     }
     sync_names(dir)?;
     let record = CheckpointRecord::load(dir)?;
@@ -122,7 +127,7 @@ pub fn recover(
         Some(record) if options.recovery.is_none() => check_log_end(dir, record, end)?,
         _ => {}
     }
-    let verifies_pages = prefix.is_some() || crate::scrub_files::finding(dir).is_some();
+    let verifies_pages = prefix.is_some() || crate::repair::scrub_files::finding(dir).is_some();
     let mut recovered = recover_database(options, log, files, record, verifies_pages)?;
     if let Some(prefix) = prefix {
         // The prefix may have the only intact copy of a corrupt page.

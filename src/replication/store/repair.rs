@@ -6,6 +6,10 @@
 //! the page and the log will deliver the new version, or they are behind. In both cases the node
 //! retries.
 
+mod page_history;
+pub mod scrub_files;
+pub mod task;
+
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -14,9 +18,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::applied_state::AppliedStateTracker;
-use crate::members::MembershipView;
-use crate::page_history::{Images, logged_images};
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::apply::members::MembershipView;
+use crate::repair::page_history::{Images, logged_images};
 use crate::snapshot::{REPAIR_POLL_INTERVAL, REPAIR_WAIT_TIMEOUT};
 use wallaby_pages::{
     CorruptPage, PageCheck, PageHashes, PageLocation, RepairState, ScrubProgress, StartLock,

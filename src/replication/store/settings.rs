@@ -13,6 +13,8 @@
 //! | 4 | n | record | see [`Settings`] and [`VersionVector`] |
 //! | 4+n | 4 | checksum | CRC-32 of all preceding bytes, little-endian |
 
+pub(crate) mod commit_clock;
+
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,11 +23,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::commit_clock::CommitClock;
-use crate::disk_space::reserve;
-use crate::identity::write_durably;
-use crate::manifest::Manifest;
+use crate::data_dir::identity::write_durably;
+use crate::disk::space::reserve;
 use crate::reply_cache::legacy_settings;
+use crate::settings::commit_clock::CommitClock;
+use crate::snapshot::manifest::Manifest;
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::{Error, REBUILD};

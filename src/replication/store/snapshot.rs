@@ -1,5 +1,9 @@
 //! Pinned snapshots: consistent, read-only views of the database at one log position.
 
+pub mod manifest;
+pub mod received;
+pub mod spool;
+
 use std::borrow::Cow;
 use std::fs::File;
 use std::io;
@@ -11,9 +15,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use crate::applied_state::AppliedLogState;
-use crate::manifest::Manifest;
+use crate::apply::applied_state::AppliedLogState;
 use crate::settings::SettingsStore;
+use crate::snapshot::manifest::Manifest;
 use wallaby_pages::{DatabaseSnapshot, RepairState};
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_wal::{

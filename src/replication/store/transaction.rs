@@ -10,13 +10,16 @@
 //! Any thread can end a transaction with [`Transaction::abort`], except while it is being
 //! committed. The writer thread notices that and rolls back.
 
+pub mod hold_timer;
+pub mod registry;
+
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, oneshot};
 
-use crate::transactions::{ReaderSlot, Transactions};
+use crate::transaction::registry::{ReaderSlot, Transactions};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::{self, Client, ClientKey};
 use wallaby_runtime::requests::LeaderError;

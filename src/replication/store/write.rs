@@ -10,8 +10,11 @@
 //! `lanes` for the order.
 
 pub mod batch;
+pub(crate) mod fairness;
+mod group_commit;
 mod lanes;
 pub mod submit_lock;
+pub(crate) mod waiters;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,11 +24,11 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use crate::group_commit::GroupCommitDelay;
-use crate::proposer::{Leadership, Ticket};
-use crate::stages::{Stage, Stages};
-pub use crate::waiters::WriteResult;
-use crate::waiters::{Waiter, Waiters};
+use crate::commit::proposer::{Leadership, Ticket};
+use crate::commit::stages::{Stage, Stages};
+use crate::write::group_commit::GroupCommitDelay;
+pub use crate::write::waiters::WriteResult;
+use crate::write::waiters::{Waiter, Waiters};
 use crate::writer_thread::{Job, Load, WriterHandle};
 use batch::{Executed, LockRequest, Outcome, Pending, Turn, WriteBatch, waiters_of};
 use lanes::Lanes;

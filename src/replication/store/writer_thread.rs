@@ -25,6 +25,7 @@ mod recorder;
 pub(crate) mod setup;
 mod storage;
 pub mod submit;
+pub mod watches;
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,12 +36,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::chunks::StagedChunks;
-use crate::commit_hint::CommitHint;
-use crate::gate::GateState;
-use crate::in_flight::InFlight;
-use crate::proposer::Ticket;
-use crate::received_snapshot::ReceivedSnapshot;
+use crate::apply::chunks::StagedChunks;
+use crate::commit::gate::GateState;
+use crate::commit::in_flight::InFlight;
+use crate::commit::proposer::Ticket;
+use crate::recovery::commit_hint::CommitHint;
+use crate::snapshot::received::ReceivedSnapshot;
 use crate::snapshot::{PinnedSnapshot, SnapshotRegistry};
 use crate::transaction::{TransactionJob, lost};
 use crate::write::WriteQueue;

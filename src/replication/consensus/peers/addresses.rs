@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use wallaby_store::members::MembershipView;
+use wallaby_store::apply::members::MembershipView;
 
 /// The Raft addresses of the members.
 pub struct Addresses {

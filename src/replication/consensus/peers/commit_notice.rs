@@ -12,9 +12,9 @@ use openraft::raft::AppendEntriesRequest;
 
 use super::quorum::Quorum;
 use wallaby_raft_log::{TypeConfig, log_id_of};
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::in_flight::InFlight;
-use wallaby_store::members::MembershipView;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::apply::members::MembershipView;
+use wallaby_store::commit::in_flight::InFlight;
 
 /// Applies those rules to outgoing heartbeats and appends.
 pub(crate) struct CommitNotices {

@@ -43,7 +43,7 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::{Blob, Call, CallError, call, open};
 use wallaby_runtime::tasks::Tasks;
 use wallaby_store::apply::SnapshotData;
-use wallaby_store::hash_chain::{HashChain, HashConflict};
+use wallaby_store::apply::hash_chain::{HashChain, HashConflict};
 use wallaby_transport::{Endpoint, FrameReader, Peer, TransportError};
 
 /// Validates Raft replies from peers before openraft sees them.

@@ -20,7 +20,7 @@ use wallaby_mutants::Bug;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{LeaderId, LogId, Membership, Vote, log_id_of};
 use wallaby_runtime::peers::call::call;
-use wallaby_store::applied_state::AppliedStateTracker;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
 use wallaby_transport::{Endpoint, Peer};
 
 /// Sends the probes of one replica.

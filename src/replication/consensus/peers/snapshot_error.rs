@@ -9,9 +9,9 @@ use super::invalid_message::InvalidMessage;
 use super::snapshot_frame::SnapshotFrameError;
 use wallaby_raft_log::TypeConfig;
 use wallaby_runtime::error::Error;
-use wallaby_store::disk_space::SnapshotShortage;
-use wallaby_store::manifest::ManifestError;
-use wallaby_store::spool::HeaderError;
+use wallaby_store::disk::space::SnapshotShortage;
+use wallaby_store::snapshot::manifest::ManifestError;
+use wallaby_store::snapshot::spool::HeaderError;
 use wallaby_transport::TransportError;
 use wallaby_wal::PageNumber;
 

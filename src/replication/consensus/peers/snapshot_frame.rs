@@ -27,7 +27,7 @@
 //! | acknowledged | 0 | 1 | tag | 7 |
 //! | | 1 | 8 | bytes | total size of the pages and cached replies frames so far |
 //! | manifest | 0 | 1 | tag | 4 |
-//! | | 1 | | manifest | see [`wallaby_store::manifest`] |
+//! | | 1 | | manifest | see [`wallaby_store::snapshot::manifest`] |
 //! | pages | 0 | 1 | tag | 5 |
 //! | | 1 | 1 | encoding | 0 raw, 1 zstd |
 //! | | 2 | 2 | reserved | zero |

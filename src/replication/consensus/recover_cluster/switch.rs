@@ -32,9 +32,9 @@ use wallaby_raft_log::{Entry, Membership, Payload, StoredMembership, log_id_of, 
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::{Error, REBUILD};
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::identity::{Identity, write_durably};
+use wallaby_store::data_dir::identity::{Identity, write_durably};
 use wallaby_store::recovery::Recovered;
-use wallaby_store::replay::READ_BYTES;
+use wallaby_store::recovery::replay::READ_BYTES;
 use wallaby_wal::{ClusterId, Delta, Position};
 
 /// The recovery record: a switch from one cluster id to another.
@@ -382,7 +382,7 @@ mod tests {
 
     use super::*;
     use wallaby_raft_log::{Member, Role};
-    use wallaby_store::identity::random_u64;
+    use wallaby_store::data_dir::identity::random_u64;
 
     fn example() -> Switch {
         let member = Member {

@@ -11,8 +11,8 @@ use wallaby_pages::{AutoVacuum, genesis_page};
 use wallaby_raft_log::position_of;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_runtime::status::ArchiveStatus;
-use wallaby_store::disk_space::reserve;
-use wallaby_store::scratch::{Scratch, check_space_with_reserve};
+use wallaby_store::data_dir::scratch::{Scratch, check_space_with_reserve};
+use wallaby_store::disk::space::reserve;
 use wallaby_wal::{ClusterId, CommitTime, DeltaHeader, PageSize, Position, Settings};
 
 /// The deltas of a contiguous range of the log.

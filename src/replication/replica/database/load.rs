@@ -13,7 +13,7 @@ use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use wallaby_sql::Reply;
-use wallaby_store::upload::{Content, Upload};
+use wallaby_store::data_dir::upload::{Content, Upload};
 use wallaby_store::write::served;
 
 pub(super) async fn load(

@@ -12,9 +12,9 @@ use wallaby_runtime::health::report::LoadProgress;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use wallaby_runtime::status::events::EventKind;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::disk_space::reserve;
-use wallaby_store::scratch::check_space_with_reserve;
-use wallaby_store::upload::Upload;
+use wallaby_store::data_dir::scratch::check_space_with_reserve;
+use wallaby_store::data_dir::upload::Upload;
+use wallaby_store::disk::space::reserve;
 use wallaby_wal::{ClusterVersion, Settings};
 
 /// Fills a new database from the backup of `-auto-restore`.

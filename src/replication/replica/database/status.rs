@@ -14,7 +14,7 @@ use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::changes::ChangeStatus;
 use wallaby_runtime::requests::session::TransactionStats;
 use wallaby_runtime::status::{MemberRole, MemberStatus, NodeStatus};
-use wallaby_store::traced::TracedStage;
+use wallaby_store::commit::traced::TracedStage;
 
 /// A leader dials a missing member several times per second.
 const LEADER_WAIT: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use super::Changes;
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::requests::changes::{ChangeStatus, LogSize, Retention};
-use wallaby_store::disk_space::reserve;
+use wallaby_store::disk::space::reserve;
 use wallaby_wal::{CommitTime, Settings};
 
 /// A node's log, and the readers of its changes at one point in time.

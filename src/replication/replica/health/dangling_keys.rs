@@ -9,7 +9,7 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::Value;
-use wallaby_store::watches::Watches;
+use wallaby_store::writer_thread::watches::Watches;
 
 pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Consensus) {
     let mut seen = None;

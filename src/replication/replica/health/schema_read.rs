@@ -11,8 +11,8 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::Value;
-use wallaby_store::disk_space::DiskSpace;
-use wallaby_store::watches::Watches;
+use wallaby_store::disk::space::DiskSpace;
+use wallaby_store::writer_thread::watches::Watches;
 
 pub(super) async fn monitor(health: &Health, watches: &Watches, disk_space: &DiskSpace) {
     let mut failures = 0_u32;

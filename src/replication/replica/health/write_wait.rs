@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use super::HealthMonitor;
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::requests::active_requests::describe_client;
-use wallaby_store::in_flight::ChunkedPhase;
-use wallaby_store::stages::Stage;
+use wallaby_store::commit::in_flight::ChunkedPhase;
+use wallaby_store::commit::stages::Stage;
 use wallaby_store::write::{Activity, Executing};
 
 /// Evaluates the check from one sample to the next.

@@ -15,8 +15,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use wallaby_runtime::requests::{LoadOptions, RequestError};
 use wallaby_sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
-use wallaby_store::scratch::{Scratch, check_space, free_bytes};
-use wallaby_store::upload::{Content, Upload, failed};
+use wallaby_store::data_dir::scratch::{Scratch, check_space, free_bytes};
+use wallaby_store::data_dir::upload::{Content, Upload, failed};
 use wallaby_store::writer_thread::LoadSource;
 use wallaby_wal::Settings;
 

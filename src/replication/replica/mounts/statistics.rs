@@ -11,8 +11,8 @@ use crate::settings_leader::WRITE_TIMEOUT;
 use wallaby_runtime::requests::LeaderError;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_sql::{Program, RequestKind, Value};
-use wallaby_store::watches::Watches;
 use wallaby_store::write::WriteQueue;
+use wallaby_store::writer_thread::watches::Watches;
 
 /// Compares the statistics after the commits of mounts.
 pub(super) struct StatisticsWatch {

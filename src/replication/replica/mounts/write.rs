@@ -17,8 +17,8 @@ use wallaby_mount_protocol::{
 use wallaby_pages::{FullReason, SpooledBytes, SubmitError, SubmittedPages};
 use wallaby_runtime::requests::LeaderError;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::disk_space::reserve;
-use wallaby_store::hold_timer::HoldTimer;
+use wallaby_store::disk::space::reserve;
+use wallaby_store::transaction::hold_timer::HoldTimer;
 use wallaby_store::write::submit_lock::SubmitLock;
 use wallaby_store::writer_thread::Job;
 use wallaby_store::writer_thread::submit::{Rejection, Submit};

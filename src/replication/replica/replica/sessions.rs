@@ -12,8 +12,8 @@ use wallaby_runtime::peers::call::call;
 use wallaby_runtime::requests::LeaderError;
 use wallaby_runtime::requests::session::{TransactionHandle, TransactionId, TransactionOwner};
 use wallaby_sql::{HeldReader, Segment};
+use wallaby_store::transaction::registry::ReaderSlot;
 use wallaby_store::transaction::{Location, ReadTransaction};
-use wallaby_store::transactions::ReaderSlot;
 
 impl Replica {
     /// Performs `work` on the leader.

@@ -30,12 +30,12 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::requests::idempotency_key::KeyGenerator;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_runtime::tasks::timers::{Timer, Timers};
-use wallaby_store::applied_state::AppliedStateTracker;
-use wallaby_store::gate::Origin;
-use wallaby_store::identity::random_u64;
+use wallaby_store::apply::applied_state::AppliedStateTracker;
+use wallaby_store::commit::gate::Origin;
+use wallaby_store::commit::traced::TracedBatches;
+use wallaby_store::data_dir::identity::random_u64;
 use wallaby_store::open::{Store, StoreResources};
 use wallaby_store::recovery::Recovered;
-use wallaby_store::traced::TracedBatches;
 use wallaby_store::write::WriteQueue;
 use wallaby_wal::ClusterId;
 

@@ -4,9 +4,9 @@ use wallaby_consensus::recover_cluster::{recover_from_peers_file, recovered_from
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
+use wallaby_store::data_dir::identity::{Identity, own_cluster};
 use wallaby_store::data_dir::take_data_dir;
-use wallaby_store::identity::{Identity, own_cluster};
-use wallaby_store::rebuild;
+use wallaby_store::recovery::rebuild;
 use wallaby_transport::{BoxFuture, GroupId};
 use wallaby_wal::ClusterId;
 

@@ -10,7 +10,7 @@ use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_store::identity::Identity;
+use wallaby_store::data_dir::identity::Identity;
 use wallaby_store::recovery::{is_log_lost, reconcile, recover, recover_without_log};
 use wallaby_transport::{BoxFuture, GroupId};
 use wallaby_wal::{ClusterId, Position, Settings};

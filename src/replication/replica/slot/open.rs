@@ -15,7 +15,7 @@ use wallaby_raft_log::log::Files;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::expect_no_foreign_copy;
-use wallaby_store::disk_space::BlockedOperation;
+use wallaby_store::disk::space::BlockedOperation;
 use wallaby_store::recovery::{Recovered, recover};
 use wallaby_transport::{BoxFuture, Endpoint};
 use wallaby_wal::{ClusterId, ClusterVersion};

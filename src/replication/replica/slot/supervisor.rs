@@ -13,7 +13,7 @@ use super::state::SlotState;
 use crate::replica::Replica;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::status::counters::NodeCounter;
-use wallaby_store::disk_space::BlockedOperation;
+use wallaby_store::disk::space::BlockedOperation;
 
 /// Reopens the replica whenever it fails, until the slot fails.
 pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use super::generation::{Generation, frames};
 use super::journal::{self, Journal};
 use super::{CachedReply, MetadataReader};
-use crate::identity::write_durably;
+use crate::data_dir::identity::write_durably;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::memory::pool::{Pool, Share};

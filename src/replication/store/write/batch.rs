@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::submit_lock::Grantee;
-use crate::hold_timer::HoldTimer;
-use crate::promise::{Discard, Promise, ProposalOutcome};
+use crate::commit::promise::{Discard, Promise, ProposalOutcome};
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::transaction::TransactionJob;
-use crate::waiters::{Waiter, Waiters};
+use crate::transaction::hold_timer::HoldTimer;
+use crate::write::waiters::{Waiter, Waiters};
 use wallaby_raft_log::LeaderId;
 use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::memory::pool::Permit;

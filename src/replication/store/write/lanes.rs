@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use super::batch::{LockRequest, Pending, waiters_of};
-use crate::fairness::{Usage, largest_holder};
+use crate::write::fairness::{Usage, largest_holder};
 use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::memory::pool::Permit;
 use wallaby_runtime::requests::LeaderError;

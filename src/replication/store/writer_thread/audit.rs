@@ -2,8 +2,8 @@
 //! the recent events.
 
 use super::storage::Open;
-use crate::gate::{BatchOutcome, GateState};
-use crate::promise::Discard;
+use crate::commit::gate::{BatchOutcome, GateState};
+use crate::commit::promise::Discard;
 use wallaby_pages::Wait;
 use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
 use wallaby_runtime::auth::client::Client;

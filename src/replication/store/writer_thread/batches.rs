@@ -3,20 +3,20 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use super::super::gate::GateState;
-use super::super::proposer::Ticket;
-use super::super::reply_cache::CacheLookup;
-use super::super::settings::Change;
 use super::load::{Load, LoadKind, LoadStep};
 use super::storage::{Open, Storage};
 use super::{LARGE_BYTES, audit};
-use crate::gate::BatchOutcome;
-use crate::in_flight::InFlight;
+use crate::commit::gate::BatchOutcome;
+use crate::commit::gate::GateState;
+use crate::commit::in_flight::InFlight;
+use crate::commit::proposer::Ticket;
 use crate::repair::{Repairs, wait_for_repair};
+use crate::reply_cache::CacheLookup;
 use crate::reply_cache::ReplyCache;
+use crate::settings::Change;
 use crate::settings::SettingsStore;
-use crate::waiters::Waiters;
 use crate::write::batch::{Executed, Outcome, Pending, WriteBatch, waiters_of};
+use crate::write::waiters::Waiters;
 use crate::write::{WriteQueue, not_committed};
 use crate::writer_thread::setup::WriterSetup;
 use wallaby_mutants::Bug;

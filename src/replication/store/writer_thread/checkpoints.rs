@@ -18,18 +18,18 @@ mod schedule;
 use std::time::{Duration, Instant};
 
 use self::drain::Drain;
-use super::super::applied_state::AppliedLogState;
 use super::CheckpointError;
 use super::recorder::{Recorder, Requester, Save};
 use super::storage::Open;
-use crate::applied_state::AppliedStateTracker;
-use crate::disk_space::DiskSpace;
+use crate::apply::applied_state::AppliedLogState;
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::disk::space::DiskSpace;
 use crate::repair::Repairs;
 use crate::reply_cache::{self, ReplyCache};
 use crate::settings::SettingsStore;
 use crate::snapshot::SnapshotRegistry;
-use crate::watches::{DurableCheckpoint, WatchSenders};
 use crate::writer_thread::setup::WriterSetup;
+use crate::writer_thread::watches::{DurableCheckpoint, WatchSenders};
 use wallaby_mutants::Bug;
 use wallaby_pages::{
     Backfill, Checkpoint, CheckpointRecord, Database, DiskTarget, Wait, disk_call,

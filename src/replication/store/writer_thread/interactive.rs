@@ -23,22 +23,22 @@ use std::time::{Duration, Instant};
 
 use super::audit;
 use super::storage::Storage;
-use crate::applied_state::AppliedStateTracker;
-use crate::gate::GateState;
-use crate::hold_timer::HoldTimer;
-use crate::in_flight::InFlight;
-use crate::promise::{Discard, Promise, ProposalOutcome};
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::commit::gate::GateState;
+use crate::commit::in_flight::InFlight;
+use crate::commit::promise::{Discard, Promise, ProposalOutcome};
 use crate::repair::Repairs;
 use crate::reply_cache::{REPLY_BYTES_MAX, ReplyCache};
 use crate::settings::SettingsStore;
+use crate::transaction::hold_timer::HoldTimer;
 use crate::transaction::{
     Ending, HELD_MEMORY, ReadTransaction, Transaction, TransactionJob, cancelled, lost, timed_out,
 };
-use crate::waiters::Waiters;
-use crate::watches::WatchSenders;
 use crate::write::WriteQueue;
 use crate::write::batch::Begin;
+use crate::write::waiters::Waiters;
 use crate::writer_thread::setup::WriterSetup;
+use crate::writer_thread::watches::WatchSenders;
 use wallaby_mutants::Bug;
 use wallaby_pages::Wait;
 use wallaby_raft_log::LeaderId;

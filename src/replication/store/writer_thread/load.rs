@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::scratch::Scratch;
-use crate::upload::Upload;
+use crate::data_dir::scratch::Scratch;
+use crate::data_dir::upload::Upload;
 use crate::write::submit_lock::SubmitLock;
 use wallaby_pages::SubmittedPages;
 use wallaby_sql::{CancelToken, Import};

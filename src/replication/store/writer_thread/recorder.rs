@@ -11,11 +11,11 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::super::reply_cache::ReplyCache;
-use super::super::settings::SettingsStore;
 use super::CheckpointError;
-use crate::watches::DurableCheckpoint;
+use crate::reply_cache::ReplyCache;
+use crate::settings::SettingsStore;
 use crate::writer_thread::setup::WriterSetup;
+use crate::writer_thread::watches::DurableCheckpoint;
 use wallaby_pages::{DiskTarget, Flusher, RecordDraft, disk_call};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;

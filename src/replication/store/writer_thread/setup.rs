@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
-use crate::applied_state::AppliedStateTracker;
-use crate::commit_hint::CommitHint;
-use crate::disk_space::DiskSpace;
-use crate::gate::GateState;
-use crate::hash_chain::HashChain;
-use crate::in_flight::InFlight;
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::apply::hash_chain::HashChain;
+use crate::commit::gate::GateState;
+use crate::commit::in_flight::InFlight;
+use crate::disk::space::DiskSpace;
+use crate::recovery::commit_hint::CommitHint;
 use crate::repair::Repairs;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use crate::snapshot::SnapshotRegistry;
-use crate::watches::WatchSenders;
+use crate::writer_thread::watches::WatchSenders;
 use wallaby_pages::DatabaseOptions;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;

@@ -7,12 +7,12 @@
 use std::sync::Arc;
 
 use super::storage::Storage;
-use crate::applied_state::AppliedStateTracker;
-use crate::gate::GateState;
+use crate::apply::applied_state::AppliedStateTracker;
+use crate::commit::gate::GateState;
 use crate::reply_cache::{CacheLookup, ReplyCache};
 use crate::settings::SettingsStore;
-use crate::waiters::Waiters;
 use crate::write::submit_lock::SubmitLock;
+use crate::write::waiters::Waiters;
 use crate::writer_thread::setup::WriterSetup;
 use wallaby_mount_protocol::{MountId, Submission};
 use wallaby_mutants::Bug;

@@ -6,7 +6,7 @@ use wal_tests::seed::{Random, seed};
 
 use crate::snapshot_transfer::fixture::{Fixture, PAGE_BYTES, flip_bit, incoming, installing};
 
-/// The offset of the first page record in the spool; see `src/replication/store/spool.rs`.
+/// The offset of the first page record in the spool; see `src/replication/store/snapshot/spool.rs`.
 const HEAD_BYTES: u64 = 16;
 const RECORD_BYTES: u64 = 8 + PAGE_BYTES;
 

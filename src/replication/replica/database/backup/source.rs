@@ -12,8 +12,10 @@ use wallaby_pages::DatabaseImage;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::requests::RequestError;
 use wallaby_sql::{Extensions, JournalMode};
-use wallaby_store::disk_space::reserve;
-use wallaby_store::scratch::{SPARE_BYTES, Scratch, check_space, check_space_with_reserve};
+use wallaby_store::data_dir::scratch::{
+    SPARE_BYTES, Scratch, check_space, check_space_with_reserve,
+};
+use wallaby_store::disk::space::reserve;
 use wallaby_store::snapshot::PinnedSnapshot;
 
 pub(super) struct Source {

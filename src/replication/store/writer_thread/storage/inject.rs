@@ -1,10 +1,10 @@
 //! Writes replicated pages into the database: deltas from the log, and received snapshots.
 
 use super::{DatabaseState, Storage};
-use crate::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches};
-use crate::received_snapshot::{ReceivedSnapshot, install_in_place};
-use crate::spool::{Spool, remove_installed};
-use crate::watches::DurableCheckpoint;
+use crate::apply::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches};
+use crate::snapshot::received::{ReceivedSnapshot, install_in_place};
+use crate::snapshot::spool::{Spool, remove_installed};
+use crate::writer_thread::watches::DurableCheckpoint;
 use wallaby_pages::{Change, CorruptPage, Database, DiskTarget, disk_call};
 use wallaby_raft_log::codec::encode_membership;
 use wallaby_runtime::error::Error;

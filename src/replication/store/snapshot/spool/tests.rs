@@ -238,7 +238,9 @@ fn consumed_spool_resumes_unless_a_record_is_lost() {
         }
         let resumed = install(dir.path(), Spool::pending(dir.path()).unwrap().unwrap());
         if is_lost {
-            assert!(crate::rebuild::is_corruption(&resumed.unwrap_err()));
+            assert!(crate::recovery::rebuild::is_corruption(
+                &resumed.unwrap_err()
+            ));
         } else {
             resumed.unwrap();
             assert_installed(dir.path());

@@ -5,7 +5,7 @@
 
 use openraft::EntryPayload;
 
-use crate::replay::READ_BYTES;
+use crate::recovery::replay::READ_BYTES;
 use wallaby_pages::{CheckpointRecord, Redo, StartLock};
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;

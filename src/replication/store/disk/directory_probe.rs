@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::Access;
 
+use crate::data_dir::identity;
 use crate::data_dir::is_used;
-use crate::identity;
-use crate::scratch::Scratch;
+use crate::data_dir::scratch::Scratch;
 use wallaby_pages::{DiskTarget, StartLock, disk_call};
 use wallaby_runtime::error::Error;
 

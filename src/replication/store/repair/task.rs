@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
+use crate::repair::scrub_files::{clear_finding, record_finding};
 use crate::repair::{BACKOFF_MIN, PAGES_PER_REQUEST_MAX, REPAIR_REQUEST_TIMEOUT, Repairs};
-use crate::scrub_files::{clear_finding, record_finding};
 use crate::writer_thread::{Job, WriterHandle};
 use wallaby_pages::{CorruptPage, PageCheck, PageLocation};
 use wallaby_runtime::health::Health;

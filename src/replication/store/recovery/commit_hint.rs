@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Buf as _;
 
-use crate::applied_state::AppliedStateTracker;
+use crate::apply::applied_state::AppliedStateTracker;
 use wallaby_mutants::Bug;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_raft_log::log::Log;

@@ -43,10 +43,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::identity::write_durably;
-use crate::manifest::{Manifest, ManifestError};
-use crate::scratch::{Scratch, is_scratch_file};
+use crate::data_dir::identity::write_durably;
+use crate::data_dir::scratch::{Scratch, is_scratch_file};
 use crate::snapshot::PageImage;
+use crate::snapshot::manifest::{Manifest, ManifestError};
 use index::Index;
 use wallaby_mutants::Bug;
 use wallaby_pages::{Directory, DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};

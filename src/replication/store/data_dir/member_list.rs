@@ -14,7 +14,7 @@ use std::time::UNIX_EPOCH;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::rebuild;
+use crate::recovery::rebuild;
 use wallaby_raft_log::Membership;
 use wallaby_runtime::error::Error;
 

@@ -28,8 +28,8 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 
-use crate::members::MembershipView;
-use crate::rebuild;
+use crate::apply::members::MembershipView;
+use crate::recovery::rebuild;
 use wallaby_raft_log::{TypeConfig, position_of};
 use wallaby_runtime::health::Health;
 use wallaby_wal::{DatabaseHash, DeltaHeader, Position};

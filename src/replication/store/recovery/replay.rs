@@ -2,9 +2,9 @@
 
 use openraft::EntryPayload;
 
-use crate::applied_state::AppliedLogState;
-use crate::chunks::{StagedChunks, all_pages, first_hash};
-use crate::commit_hint;
+use crate::apply::applied_state::AppliedLogState;
+use crate::apply::chunks::{StagedChunks, all_pages, first_hash};
+use crate::recovery::commit_hint;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
 use wallaby_pages::{Change, Redo};

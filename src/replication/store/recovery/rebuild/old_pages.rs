@@ -14,8 +14,8 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use crate::scratch::{SpaceError, check_space};
-use crate::spool::IncomingPages;
+use crate::data_dir::scratch::{SpaceError, check_space};
+use crate::snapshot::spool::IncomingPages;
 use wallaby_runtime::error::Error;
 use wallaby_wal::{PageNumber, PageSize};
 

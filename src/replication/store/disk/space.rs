@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::purge_requests::PurgeRequests;
-use crate::reservation::{FreeSpace, Reservation, Reservations};
+use crate::disk::purge_requests::PurgeRequests;
+use crate::disk::reservation::{FreeSpace, Reservation, Reservations};
 use wallaby_pages::{DiskTarget, StartLock, disk_call};
 use wallaby_raft_log::Entry;
 use wallaby_raft_log::log::Log;

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::commit_clock::CommitClock;
+use crate::settings::commit_clock::CommitClock;
 use wallaby_raft_log::StoredMembership;
 use wallaby_wal::{Fence, Position};
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-use crate::traced::TracedBatches;
+use crate::commit::traced::TracedBatches;
 use wallaby_runtime::counted;
 use wallaby_runtime::status::counters::{Count, Counters};
 use wallaby_wal::Position;

@@ -21,7 +21,7 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::promise::{Discard, Promise, ProposalOutcome};
+use crate::commit::promise::{Discard, Promise, ProposalOutcome};
 use wallaby_mutants::Bug;
 use wallaby_pages::{PendingDecision, Wait};
 use wallaby_raft_log::LeaderId;

@@ -11,7 +11,7 @@ use std::ops::{AddAssign, SubAssign};
 use openraft::EntryPayload;
 use serde::{Deserialize, Serialize};
 
-use crate::split::row_units;
+use crate::commit::split::row_units;
 use wallaby_raft_log::{Entry, LogId};
 use wallaby_wal::{Delta, DeltaHeader, PageSize};
 

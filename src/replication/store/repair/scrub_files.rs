@@ -11,7 +11,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::identity::{self, Identity, write_durably};
+use crate::data_dir::identity::{self, Identity, write_durably};
 use crate::recovery::check_log_end;
 use crate::{reply_cache, settings};
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};

@@ -16,7 +16,7 @@
 //!
 //! | File | Lines |
 //! |---|---|
-//! | `members` | see [`crate::member_list`] |
+//! | `members` | see [`crate::data_dir::member_list`] |
 //! | `rebuild` | `to` and the new Raft ID; `quarantine` and a directory; `moving` or `moved`; |
 //! |           | per peer: `peer` and a Raft address |
 //!
@@ -31,8 +31,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::identity::{Identity, random_u64, write_durably};
-use crate::member_list::MemberList;
+use crate::data_dir::identity::{Identity, random_u64, write_durably};
+use crate::data_dir::member_list::MemberList;
 use crate::recovery::is_log_lost;
 use wallaby_raft_log::log::LogError;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
@@ -370,11 +370,11 @@ const QUARANTINED_FILES: [&str; 13] = [
     "db.sqlite-wal",
     "db.sqlite-shm",
     crate::settings::FILE,
-    crate::commit_hint::FILE,
-    crate::spool::INSTALLING,
-    crate::spool::INSTALLING_MANIFEST,
-    crate::scrub_files::SCRUBBED,
-    crate::scrub_files::NEEDS_REPAIR,
+    crate::recovery::commit_hint::FILE,
+    crate::snapshot::spool::INSTALLING,
+    crate::snapshot::spool::INSTALLING_MANIFEST,
+    crate::repair::scrub_files::SCRUBBED,
+    crate::repair::scrub_files::NEEDS_REPAIR,
 ];
 /// Far larger than the member list of any cluster.
 const BYTES_MAX: u64 = 1 << 20;

@@ -11,10 +11,10 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardReason};
 use openraft::raft::ClientWriteResult;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::in_flight::InFlight;
-use crate::reservation::Reservation;
-use crate::stages::{Stage, Stages};
-use crate::waiters::Waiters;
+use crate::commit::in_flight::InFlight;
+use crate::commit::stages::{Stage, Stages};
+use crate::disk::reservation::Reservation;
+use crate::write::waiters::Waiters;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{Entry, LeaderId, ProposalResponder, TypeConfig, position_of};
 use wallaby_runtime::tasks::Tasks;

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::identity::random_u64;
+use crate::data_dir::identity::random_u64;
 use wallaby_pages::{DiskTarget, disk_call};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::requests::RequestError;

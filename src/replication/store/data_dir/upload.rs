@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use flate2::read::MultiGzDecoder;
 
-use crate::disk_space::{reserve, upload_reserve};
-use crate::scratch::{Scratch, check_space_with_reserve};
+use crate::data_dir::scratch::{Scratch, check_space_with_reserve};
+use crate::disk::space::{reserve, upload_reserve};
 use wallaby_pages::{TemporarySpace, Tenant};
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::requests::RequestError;

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use tokio::sync::OwnedMutexGuard;
 
-use crate::disk_space::install_step_bytes;
-use crate::manifest::Manifest;
+use crate::disk::space::install_step_bytes;
 use crate::settings::SettingsStore;
 use crate::snapshot::PinnedSnapshot;
-use crate::spool::{IncomingPages, Spool};
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::spool::{IncomingPages, Spool};
 use wallaby_pages::{CheckpointRecord, DatabaseSnapshot, Installation, PageHashes, StartLock};
 use wallaby_raft_log::codec::encode_membership;
 use wallaby_runtime::config::DatabaseConfig;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::stages::Stage;
+use crate::commit::stages::Stage;
 use wallaby_runtime::memory::bounded_queue::BoundedQueue;
 use wallaby_transport::GroupId;
 use wallaby_wal::Position;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use crate::fairness::largest_holder;
 use crate::transaction::{Ending, HELD_MEMORY, Location, Transaction, lost, revoked, timed_out};
+use crate::write::fairness::largest_holder;
 use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::memory::pool::Share;
 use wallaby_runtime::requests::RequestError;
