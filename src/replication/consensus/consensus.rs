@@ -12,13 +12,13 @@ use openraft::{Instant as _, RaftMetrics};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use crate::leader_contact::LeaderContact;
-use crate::membership::Membership;
+use crate::leadership::leader_contact::LeaderContact;
+use crate::leadership::rounds::Confirmations;
+use crate::members::membership::Membership;
 use crate::peers::addresses::Addresses;
 use crate::peers::probe::Prober;
 use crate::peers::quorum::{Quorum, Round};
 use crate::raft::{Raft, known_membership, renew_lease};
-use crate::rounds::Confirmations;
 use wallaby_mutants::Bug;
 use wallaby_raft_log::{
     LeaderId, Member, Payload, ProposalResponder, Role, StoredMembership, TypeConfig, log_id_of,

@@ -2,7 +2,7 @@
 
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 
-use crate::rounds::ConfirmError;
+use crate::leadership::rounds::ConfirmError;
 use wallaby_raft_log::TypeConfig;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_runtime::tasks::TaskStopped;

@@ -10,34 +10,35 @@ use openraft::errors::Fatal;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::watch;
 
-use crate::add_member::MemberChanges;
+use crate::cluster::join::Joiner;
+use crate::cluster::{handshakes, lost_quorum, monitor, rebuild_tasks, recent};
 use crate::consensus::Consensus;
-use crate::disk_monitor::DiskMonitor;
-use crate::election::Elections;
-use crate::handler::RaftHandler;
-use crate::host_heartbeats::HostHeartbeats;
-use crate::join::Joiner;
-use crate::leadership_transfer::{LeadershipTransfer, TransferHooks};
-use crate::liveness::Liveness;
-use crate::member_admin::MemberAdmin;
-use crate::membership::Membership;
+use crate::leadership::disk_monitor::DiskMonitor;
+use crate::leadership::election::Elections;
+use crate::leadership::host_heartbeats::HostHeartbeats;
+use crate::leadership::liveness::Liveness;
+use crate::leadership::resignation::Resignation;
+use crate::leadership::slow_disk;
+use crate::leadership::slow_disk::SlowLeader;
+use crate::leadership::transfer::{LeadershipTransfer, TransferHooks};
+use crate::members::add_member::MemberChanges;
+use crate::members::admin::MemberAdmin;
+use crate::members::membership::Membership;
+use crate::members::progress::MembersProgress;
+use crate::members::quorum_space::QuorumSpace;
 use crate::peers::addresses::Addresses;
 use crate::peers::append_feed::AwaitedIndex;
 use crate::peers::commit_notice::CommitNotices;
+use crate::peers::handler::RaftHandler;
 use crate::peers::network::{Network, ReplyValidator};
 use crate::peers::quorum::Quorum;
 use crate::peers::snapshot_receiver::SnapshotReceiver;
 use crate::peers::snapshot_sender::SnapshotSender;
 use crate::peers::transfers::Transfers;
-use crate::progress::MembersProgress;
-use crate::quorum_space::QuorumSpace;
+use crate::peers::validation::MessageValidator;
+use crate::raft::config::raft_config;
 use crate::raft::{Raft, known_membership};
-use crate::raft_config::raft_config;
-use crate::resignation::Resignation;
 use crate::rollback::RollbackGuard;
-use crate::slow_disk::SlowLeader;
-use crate::validation::MessageValidator;
-use crate::{handshakes, lost_quorum, monitor, rebuild_tasks, recent, slow_disk};
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{LeaderId, ProposalResponder, TypeConfig};
 use wallaby_runtime::environment::Environment;
@@ -247,7 +248,7 @@ impl RaftGroup {
         let progress = Arc::clone(&self.progress);
         let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
         tasks.spawn("detect a lost quorum", judging);
-        let surveying = crate::remains::survey(
+        let surveying = crate::cluster::remains::survey(
             consensus(),
             Arc::clone(&self.progress),
             env.endpoint.clone(),

@@ -1,5 +1,7 @@
 //! The type of openraft's handle, and queries on its membership.
 
+pub(crate) mod config;
+
 use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;

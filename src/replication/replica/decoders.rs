@@ -14,19 +14,19 @@ use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::replica::active_requests::ActiveRequestsQuery;
-use wallaby_consensus::host_heartbeats;
-use wallaby_consensus::join_auth::HasUsersRequest;
-use wallaby_consensus::match_index::MatchIndexRequest;
+use wallaby_consensus::cluster::join_auth::HasUsersRequest;
+use wallaby_consensus::cluster::recent::{EventsRequest, SamplesRequest};
+use wallaby_consensus::cluster::remains::RemainsRequest;
+use wallaby_consensus::leadership::host_heartbeats;
+use wallaby_consensus::leadership::resignation::SyncTimeRequest;
+use wallaby_consensus::members::match_index::MatchIndexRequest;
+use wallaby_consensus::members::progress::ProgressRequest;
 use wallaby_consensus::peers::append_frame;
 use wallaby_consensus::peers::snapshot_frame::{self, Pages, ReceiverFrame, SenderFrame};
 use wallaby_consensus::peers::wire::{
     self, AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, Heartbeat, JoinRequest,
     PreVote, SnapshotReply, SnapshotStream, TransferMessage, VoteMessage,
 };
-use wallaby_consensus::progress::ProgressRequest;
-use wallaby_consensus::recent::{EventsRequest, SamplesRequest};
-use wallaby_consensus::remains::RemainsRequest;
-use wallaby_consensus::resignation::SyncTimeRequest;
 use wallaby_consensus::rollback::{HasCommitRequest, LogEndRequest};
 use wallaby_runtime::peers::call::{Call, CallError, Kind, Request};
 use wallaby_store::data_dir::identity::Identity;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::mount_registry::MountRegistry;
-use wallaby_consensus::leadership_transfer::TransferHooks;
+use wallaby_consensus::leadership::transfer::TransferHooks;
 use wallaby_runtime::status::ArchiveStatus;
 use wallaby_store::transaction::lost;
 use wallaby_store::transaction::registry::Transactions;

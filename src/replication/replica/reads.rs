@@ -34,7 +34,7 @@ use tokio::sync::oneshot;
 use crate::forwarding::messages::{ReadPurpose, Run};
 use crate::restore::{PENDING, Restore};
 use wallaby_consensus::Consensus;
-use wallaby_consensus::rounds::{RoundRunner, Rounds};
+use wallaby_consensus::leadership::rounds::{RoundRunner, Rounds};
 use wallaby_mutants::Bug;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{ProposalResponder, log_id_of, position_of};

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use wallaby_consensus::Consensus;
 use wallaby_consensus::group::RaftGroup;
-use wallaby_consensus::leadership_transfer::LeadershipTransfer;
-use wallaby_consensus::progress::MembersProgress;
+use wallaby_consensus::leadership::transfer::LeadershipTransfer;
+use wallaby_consensus::members::progress::MembersProgress;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::checks::Check;
 use wallaby_runtime::requests::RequestError;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use wallaby_consensus::membership::Membership;
+use wallaby_consensus::members::membership::Membership;
 use wallaby_pages::{CheckpointRecord, PageCheck, ScrubProgress};
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;

@@ -25,11 +25,11 @@ use parking_lot::Mutex;
 use crate::health::backups::Backups;
 use claim::ClaimedDirectory;
 use state::{ReplicaCell, SlotState, UsedReplica};
-use wallaby_consensus::host_heartbeats::HostHeartbeats;
-use wallaby_consensus::join_auth::JoinAuthorizer;
-use wallaby_consensus::membership::Membership;
+use wallaby_consensus::cluster::join_auth::JoinAuthorizer;
+use wallaby_consensus::cluster::search::ClusterSearch;
+use wallaby_consensus::leadership::host_heartbeats::HostHeartbeats;
+use wallaby_consensus::members::membership::Membership;
 use wallaby_consensus::peers::snapshot_receiver::SnapshotReceiver;
-use wallaby_consensus::search::ClusterSearch;
 use wallaby_raft_log::log::Files;
 use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
@@ -171,7 +171,7 @@ impl Slot {
                 .start_cluster_tasks(&replica.env, &replica.store);
             let env = &replica.env;
             let size = Arc::clone(&replica.intended_size);
-            let reaping = wallaby_consensus::reaping::reap(
+            let reaping = wallaby_consensus::cluster::reaping::reap(
                 Arc::clone(&replica.group.consensus),
                 Arc::clone(&replica.group.progress),
                 move |raft_id| Arc::clone(&size).reap(raft_id),
@@ -246,7 +246,7 @@ impl Slot {
                 let reason = if membership.search.may_bootstrap || membership.cluster().is_some() {
                     "this node does not belong to a cluster yet".to_owned()
                 } else {
-                    wallaby_consensus::membership::MISSING_DATA.to_owned()
+                    wallaby_consensus::members::membership::MISSING_DATA.to_owned()
                 };
                 let blocked = self.disk_space.start_blocked();
                 Err(RequestError::NotReady(blocked.unwrap_or(reason)))

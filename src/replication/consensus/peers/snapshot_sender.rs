@@ -15,7 +15,7 @@ use super::snapshot_error::SnapshotSendError;
 use super::snapshot_frame::{self as frame, ReceiverFrame};
 use super::transfers::{Transfer, Transfers};
 use super::wire::{SnapshotStream, WireVote};
-use crate::leadership_transfer::{READER_POLL_INTERVAL, TransferHooks};
+use crate::leadership::transfer::{READER_POLL_INTERVAL, TransferHooks};
 use wallaby_raft_log::Vote;
 use wallaby_runtime::peers::call;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 
 use crate::slot::Slot;
-use wallaby_consensus::recover_cluster::recovered_from;
+use wallaby_consensus::cluster::recover_cluster::recovered_from;
 use wallaby_pages::{AutoVacuum, genesis_page};
 use wallaby_raft_log::position_of;
 use wallaby_runtime::requests::{LeaderError, RequestError};

@@ -1,7 +1,7 @@
 //! The recent events and metrics of all nodes.
 
 use crate::slot::Slot;
-use wallaby_consensus::recent::{SamplesRequest, ask_others, fetch_events};
+use wallaby_consensus::cluster::recent::{SamplesRequest, ask_others, fetch_events};
 use wallaby_runtime::status::events::Event;
 use wallaby_transport::BoxFuture;
 

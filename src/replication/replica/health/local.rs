@@ -9,7 +9,7 @@ use super::mounts;
 use super::write_wait::WriteWait;
 use super::{HealthMonitor, dangling_keys, neighbours, schema_read};
 use crate::feed::retention::RetainedLog;
-use wallaby_consensus::slow_disk;
+use wallaby_consensus::leadership::slow_disk;
 use wallaby_runtime::config::{DatabaseConfig, HealthScope};
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::health::outcomes::RequestClass;

@@ -1,6 +1,6 @@
 //! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
 
-use wallaby_consensus::progress::PeerHealth;
+use wallaby_consensus::members::progress::PeerHealth;
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::status::{MemberStatus, Progress};
 use wallaby_transport::TransportError;

@@ -15,7 +15,7 @@ use super::link::{Disconnect, Link, Output};
 use super::{ANY_FILE, MountRequest, Mounts, follow, lease, write};
 use crate::mount_registry::ConnectedMount;
 use crate::settings_leader::WRITE_TIMEOUT;
-use wallaby_consensus::recover_cluster::recovered_from;
+use wallaby_consensus::cluster::recover_cluster::recovered_from;
 use wallaby_mount_protocol::{
     Activity, Decoder, Description, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Welcome,
 };

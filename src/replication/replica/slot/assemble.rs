@@ -22,7 +22,7 @@ use crate::scrub::Scrubber;
 use crate::settings_leader::SettingsLeader;
 use crate::transactions::TransactionService;
 use wallaby_consensus::group::RaftGroup;
-use wallaby_consensus::leadership_transfer::TransferHooks;
+use wallaby_consensus::leadership::transfer::TransferHooks;
 use wallaby_consensus::peers::snapshot_receiver::{SPOOL_RETENTION, SnapshotReceiver};
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::error::Error;

@@ -1,6 +1,6 @@
 //! The first step of opening a database: taking its directory, and learning its identity there.
 
-use wallaby_consensus::recover_cluster::{recover_from_peers_file, recovered_from};
+use wallaby_consensus::cluster::recover_cluster::{recover_from_peers_file, recovered_from};
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;

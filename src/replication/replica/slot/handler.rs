@@ -18,19 +18,20 @@ use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
 use crate::replica::Replica;
 use crate::replica::active_requests::report_active_requests;
-use wallaby_consensus::join_auth::HasUsersRequest;
+use wallaby_consensus::cluster::join_auth::HasUsersRequest;
+use wallaby_consensus::cluster::lost_quorum;
+use wallaby_consensus::cluster::recent::{SamplesRequest, serve_events};
+use wallaby_consensus::cluster::remains::RemainsRequest;
+use wallaby_consensus::leadership::resignation::{LatestSync, SyncTimeRequest};
+use wallaby_consensus::members::match_index;
+use wallaby_consensus::members::progress::{ProgressReport, ProgressRequest};
 use wallaby_consensus::peers::wire;
 use wallaby_consensus::peers::wire::{
     AdoptRequest, AppendReply, AppendStream, CurrentVote, Greeting, GreetingReply, Heartbeat,
     JoinReply, JoinRequest, PreVote, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
-use wallaby_consensus::progress::{ProgressReport, ProgressRequest};
 use wallaby_consensus::raft::leader_addr;
-use wallaby_consensus::recent::{SamplesRequest, serve_events};
-use wallaby_consensus::remains::RemainsRequest;
-use wallaby_consensus::resignation::{LatestSync, SyncTimeRequest};
 use wallaby_consensus::rollback::LogEndRequest;
-use wallaby_consensus::{lost_quorum, match_index};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::health::report::HealthReport;
 use wallaby_runtime::peers::call::{Call as _, INLINE_BYTES_MAX, Incoming, Kind, Rejection};

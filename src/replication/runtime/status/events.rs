@@ -1,7 +1,8 @@
 //! The recent events of a cluster, such as elections and schema changes.
 //!
-//! One node records an event, and sends it to the others (`consensus/recent.rs`). The copies are
-//! sets that keep their newest events, so they can be merged in any order. They are not stored.
+//! One node records an event, and sends it to the others (`consensus/cluster/recent.rs`). The
+//! copies are sets that keep their newest events, so they can be merged in any order. They are not
+//! stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;

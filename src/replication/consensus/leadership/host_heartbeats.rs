@@ -2,7 +2,7 @@
 //!
 //! Each interval, a host collects a `Claim` from every replica that leads, and sends each peer
 //! those that concern it. The peer shows each claim to its own replica, and answers. That takes a
-//! few reads of memory per group, and wakes none of its tasks; see `crate::liveness`.
+//! few reads of memory per group, and wakes none of its tasks; see `crate::leadership::liveness`.
 //!
 //! The messages travel in order on one stream, so a [`Heartbeat`] has only the claims that have
 //! changed. A new stream starts with none. An [`Answer`] lists only the exceptions. A group sends
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::liveness::{Claim, Liveness, Verdict};
+use crate::leadership::liveness::{Claim, Liveness, Verdict};
 use crate::peers::quorum::Quorum;
 use wallaby_runtime::peers::call::Rejection;
 use wallaby_runtime::peers::message::{decode, encode};

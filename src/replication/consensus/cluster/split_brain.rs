@@ -15,7 +15,7 @@
 use std::time::{Duration, Instant};
 
 use crate::consensus::Consensus;
-use crate::membership::Membership;
+use crate::members::membership::Membership;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_transport::{DialerRole, Endpoint, MisdirectedDial};

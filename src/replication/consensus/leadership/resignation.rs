@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::error::StepDownError;
-use crate::progress::MembersProgress;
+use crate::members::progress::MembersProgress;
 use crate::raft::membership;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;

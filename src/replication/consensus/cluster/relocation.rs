@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
-use crate::match_index::MatchIndexRequest;
+use crate::members::match_index::MatchIndexRequest;
 use wallaby_pages::{CheckpointRecord, StartLock};
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use openraft::ChangeMembers;
 
-use crate::add_member::{change, wait_until_caught_up};
 use crate::error::MemberChangeError;
-use crate::member_admin::MemberAdmin;
+use crate::members::add_member::{change, wait_until_caught_up};
+use crate::members::admin::MemberAdmin;
 use crate::raft::membership;
 use wallaby_raft_log::{Member, Role};
 

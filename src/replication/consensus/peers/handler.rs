@@ -9,19 +9,19 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::sync::mpsc;
 
 use crate::consensus::Consensus;
-use crate::election::Elections;
-use crate::install_snapshot::install;
+use crate::leadership::election::Elections;
+use crate::peers::install_snapshot::install;
 use crate::peers::invalid_message::Violation;
 use crate::peers::snapshot_error::SnapshotReceiveError;
 use crate::peers::snapshot_frame::ReceiverFrame;
 use crate::peers::snapshot_receiver::{SnapshotReceiver, with_progress};
 use crate::peers::transfers::Transfer;
+use crate::peers::validation::MessageValidator;
 use crate::peers::wire::{
     AppendReply, Heartbeat, SnapshotStream, TransferMessage, VoteMessage, VoteResult, WireVote,
 };
 use crate::peers::{append_frame, wire};
 use crate::rollback::RollbackGuard;
-use crate::validation::MessageValidator;
 use wallaby_mutants::Bug;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{Entry, LeaderId, TypeConfig, Vote, log_id_of};

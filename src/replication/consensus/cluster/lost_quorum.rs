@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::consensus::Consensus;
+use crate::members::progress::{MembersProgress, ProgressRequest};
 use crate::peers::wire::Greeting;
-use crate::progress::{MembersProgress, ProgressRequest};
 use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::peers::call::call;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
-use crate::progress::MembersProgress;
+use crate::members::progress::MembersProgress;
 use wallaby_pages::Salvage;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;

@@ -2,8 +2,9 @@
 //!
 //! A [`Claim`] is a heartbeat that bypasses Raft's core. It can only renew a lease that the core
 //! has granted to a real message, so it changes no vote and no log. Its results go where those of
-//! real heartbeats do: to [`LeaderContact`](crate::leader_contact::LeaderContact) on a follower,
-//! and to [`Quorum`] on the leader. Whatever a claim cannot settle takes a real heartbeat.
+//! real heartbeats do: to [`LeaderContact`](crate::leadership::leader_contact::LeaderContact) on a
+//! follower, and to [`Quorum`] on the leader. Whatever a claim cannot settle takes a real
+//! heartbeat.
 //!
 //! Elections, weak reads and `freshness` rely on claims. Commits and linearizable reads never do.
 
@@ -15,7 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 
 use crate::Consensus;
-use crate::election::Elections;
+use crate::leadership::election::Elections;
 use crate::peers::quorum::Quorum;
 use wallaby_raft_log::LeaderId;
 use wallaby_raft_log::log::Log;

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
-use crate::progress::MembersProgress;
+use crate::members::progress::MembersProgress;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_store::disk::reservation::{Offer, Reservation};

@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::cluster::recover_cluster::recovered_from;
+use crate::cluster::search::ClusterSearch;
+use crate::cluster::split_brain::{listen_for_old_peers, replacement_message};
 use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
 use crate::raft::{Raft, membership};
-use crate::recover_cluster::recovered_from;
-use crate::search::ClusterSearch;
-use crate::split_brain::{listen_for_old_peers, replacement_message};
 use wallaby_raft_log::{Member, Role};
 use wallaby_runtime::config::bootstrap::DiscoveryResult;
 use wallaby_runtime::error::Error;

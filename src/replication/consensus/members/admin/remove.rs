@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::add_member::change;
 use crate::error::{MemberChangeError, ProposeError};
-use crate::member_admin::MemberAdmin;
+use crate::members::add_member::change;
+use crate::members::admin::MemberAdmin;
 use crate::raft::{Raft, membership};
 use wallaby_raft_log::{Member, Membership, Role};
 

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use openraft::async_runtime::WatchReceiver as _;
 
+use crate::cluster::join::Joiner;
 use crate::consensus::Consensus;
-use crate::join::Joiner;
-use crate::match_index;
+use crate::members::match_index;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::Health;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::error::StepDownError;
-use crate::leadership_transfer::LeadershipTransfer;
-use crate::progress::MembersProgress;
+use crate::leadership::transfer::LeadershipTransfer;
+use crate::members::progress::MembersProgress;
 use crate::raft::membership;
 use wallaby_pages::SyncLatency;
 use wallaby_raft_log::log::Log;

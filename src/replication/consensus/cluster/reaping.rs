@@ -13,7 +13,7 @@ use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::consensus::Consensus;
-use crate::progress::MembersProgress;
+use crate::members::progress::MembersProgress;
 use crate::raft::Raft;
 use wallaby_raft_log::Role;
 use wallaby_runtime::config::DatabaseConfig;

@@ -7,11 +7,11 @@ mod set;
 
 use std::sync::Arc;
 
-use crate::add_member::MemberChanges;
 use crate::consensus::Consensus;
-use crate::leadership_transfer::LeadershipTransfer;
+use crate::leadership::transfer::LeadershipTransfer;
+use crate::members::add_member::MemberChanges;
+use crate::members::progress::MembersProgress;
 use crate::peers::transfers::Transfers;
-use crate::progress::MembersProgress;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_transport::Endpoint;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::add_member::{change, wait_until_caught_up};
 use crate::error::MemberChangeError;
-use crate::member_admin::MemberAdmin;
+use crate::members::add_member::{change, wait_until_caught_up};
+use crate::members::admin::MemberAdmin;
 use crate::raft::membership;
 use wallaby_raft_log::{Member, Role};
 

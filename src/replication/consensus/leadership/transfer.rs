@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 
-use crate::add_member::MemberChanges;
 use crate::consensus::Consensus;
-use crate::election::Elections;
 use crate::error::StepDownError;
-use crate::progress::MembersProgress;
+use crate::leadership::election::Elections;
+use crate::leadership::resignation::Resignation;
+use crate::members::add_member::MemberChanges;
+use crate::members::progress::MembersProgress;
 use crate::raft::membership;
-use crate::resignation::Resignation;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::tasks::Tasks;

@@ -13,10 +13,10 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
 use crate::error::{MemberChangeError, ProposeError};
+use crate::leadership::rounds;
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::raft::{Raft, leader_addr, membership, renew_lease};
-use crate::rounds;
 use wallaby_raft_log::{Member, Membership, Role};
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};

@@ -12,10 +12,10 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::remains::Survey;
 use crate::consensus::Consensus;
 use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
-use crate::remains::Survey;
 use wallaby_pages::SyncLatency;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::environment::Environment;
