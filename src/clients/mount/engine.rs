@@ -3,22 +3,28 @@
 //! The engine takes one input at a time from the kernel, the leader or a timer, and then lets the
 //! writer and the follower proceed. It uses the disk in short steps, so that neither waits long.
 
+mod cluster_lock;
+mod commit;
+pub(crate) mod copy;
+mod follower;
+mod writer;
+
 use std::time::{Duration, Instant};
 
 use fuser::Errno;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep_until;
 
-use crate::connection::{ConnectionError, Purpose};
-use crate::copy::LocalCopy;
+use crate::engine::copy::LocalCopy;
+use crate::engine::follower::Follower;
+use crate::engine::writer::Writer;
 use crate::error::MountError;
 use crate::files::{CheckpointRequest, Event};
-use crate::follower::Follower;
-use crate::link::{Link, LinkEvent};
-use crate::programs::PRIVATE_WAL;
+use crate::fuse::programs::PRIVATE_WAL;
+use crate::fuse::warnings::CLOSE_TIME_MAX;
+use crate::leader::connection::{ConnectionError, Purpose};
+use crate::leader::link::{Link, LinkEvent};
 use crate::vitals::WriteRight;
-use crate::warnings::CLOSE_TIME_MAX;
-use crate::writer::Writer;
 use wallaby_mount_protocol::{HEARTBEAT_INTERVAL, LeaderMessage, MountMessage};
 
 pub(crate) struct Engine {

@@ -1,19 +1,24 @@
 //! The state of a database's three files, and the events that the FUSE threads send to its engine.
 
+pub(crate) mod cache;
+pub(crate) mod locks;
+pub(crate) mod transaction;
+pub(crate) mod wal_index;
+
 use std::sync::OnceLock;
 use std::time::Instant;
 
 use fuser::{FileHandle, FopenFlags, INodeNo, Notifier, ReplyEmpty, ReplyOpen, ReplyWrite};
 use parking_lot::Mutex;
 
-use crate::cache::{Cache, CacheError, Location};
-use crate::locks::{LockHolder, LockTable};
-use crate::pins::{Pins, View};
-use crate::programs::Programs;
-use crate::transaction::{Changes, Transaction};
+use crate::files::cache::{Cache, CacheError, Location};
+use crate::files::locks::{LockHolder, LockTable};
+use crate::files::transaction::{Changes, Transaction};
+use crate::files::wal_index::WalIndex;
+use crate::fuse::pins::{Pins, View};
+use crate::fuse::programs::Programs;
+use crate::fuse::warnings::Warnings;
 use crate::vitals::{Vitals, WriteRight};
-use crate::wal_index::WalIndex;
-use crate::warnings::Warnings;
 
 /// One of the three files of a database.
 #[derive(Clone, Copy, Eq, PartialEq)]

@@ -7,19 +7,15 @@
 //! Each database has its own engine thread, connections and files. A directory is one FUSE session
 //! for all databases, whereas a database that is mounted *in place* has a session for each file.
 //!
-//! | Modules | Threads | Responsibility |
+//! | Module | Threads | Responsibility |
 //! |---|---|---|
-//! | `run`, `mount`, `mount_point`, `local_file`, `sessions` | main | starting and stopping |
-//! | `binding`, `record` | main | which database a path belongs to |
-//! | `supervisor`, `lease`, `command`, `keeper`, `signals` | main | running the command |
-//! | `health_url`, `host_probe`, `readiness` | main, probe | the health of this host |
-//! | `link`, `connection`, `search` | main, engine | reaching the leader |
-//! | `engine`, `follower` | engine | the event loop; the commits of others |
-//! | `writer`, `commit`, `cluster_lock` | engine | the transactions of local programs |
-//! | `copy` | engine | publishing commits, and checkpoints |
-//! | `filesystem`, `database` | FUSE | the kernel's requests |
-//! | `files`, `locks`, `transaction`, `wal_index`, `cache` | engine, FUSE | the three files |
-//! | `pins`, `programs` | engine, FUSE | plain copies; private WALs |
+//! | `run`, `mount` | main | starting and stopping |
+//! | `path` | main | which database a path belongs to, and the application's own file |
+//! | `supervisor` | main, probe | running the command under a lease; the health of this host |
+//! | `leader` | main, engine | reaching the leader |
+//! | `engine` | engine | the transactions of local programs, the commits of others, checkpoints |
+//! | `fuse` | FUSE | the kernel's requests, and the programs that make them |
+//! | `files` | engine, FUSE | the state of the three files |
 //! | `vitals` | all | what the supervisor knows of a database |
 //!
 //! Invariants:
@@ -32,46 +28,20 @@
 //! * The process never opens its own files, because it could then not be killed.
 //! * The cache is disposable. Nothing in it is synced, or trusted after a restart.
 
-mod binding;
-mod cache;
-mod cluster_lock;
-mod command;
-mod commit;
 mod config;
-mod connection;
-mod copy;
-mod database;
 mod engine;
 mod error;
 mod files;
-mod filesystem;
-mod follower;
-mod health_url;
-mod host_probe;
-mod keeper;
-mod lease;
-mod link;
-mod local_file;
-mod locks;
+mod fuse;
+mod leader;
 mod mount;
-mod mount_point;
-mod pins;
-mod programs;
-mod readiness;
-mod record;
+mod path;
 mod run;
-mod search;
-mod sessions;
-mod signals;
 mod supervisor;
-mod transaction;
 mod vitals;
-mod wal_index;
-mod warnings;
-mod writer;
 
 pub use config::{BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loader, MountConfig};
 pub use error::MountError;
-pub use keeper::{KEEPER_NAME, run_keeper};
-pub use lease::move_lease;
 pub use run::{rebind, run};
+pub use supervisor::keeper::{KEEPER_NAME, run_keeper};
+pub use supervisor::lease::move_lease;

@@ -9,21 +9,29 @@
 //! | problem | The holder is not healthy, but keeps its command running |
 //! | fault | The holder stops its command, and yields the lease |
 
+mod command;
+pub(crate) mod health_url;
+pub(crate) mod host_probe;
+pub(crate) mod keeper;
+pub(crate) mod lease;
+pub(crate) mod readiness;
+pub(crate) mod signals;
+
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tokio::time::sleep_until;
 
-use crate::command::{Instance, START_MARGIN, StopReason, TERM_MARGIN};
 use crate::config::CommandConfig;
 use crate::error::MountError;
-use crate::health_url::HealthUrl;
-use crate::host_probe::HostProbe;
-use crate::keeper::start_error;
-use crate::lease::Leases;
-use crate::readiness::Readiness;
-use crate::signals::{CONTROL_SIGNALS, STOP_SIGNALS, Signals};
+use crate::supervisor::command::{Instance, START_MARGIN, StopReason, TERM_MARGIN};
+use crate::supervisor::health_url::HealthUrl;
+use crate::supervisor::host_probe::HostProbe;
+use crate::supervisor::keeper::start_error;
+use crate::supervisor::lease::Leases;
+use crate::supervisor::readiness::Readiness;
+use crate::supervisor::signals::{CONTROL_SIGNALS, STOP_SIGNALS, Signals};
 use crate::vitals::Vitals;
 use wallaby_mount_protocol::{CommandState, MountMessage};
 use wallaby_platform::Signal;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
-use crate::warnings::EXCLUSIVE;
+use crate::fuse::warnings::EXCLUSIVE;
 use wallaby_platform::processes;
 
 /// Whether a transaction that begins now may commit.

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::connection::Outbox;
+use crate::leader::connection::Outbox;
 use wallaby_mount_protocol::{LockEvent, MountMessage};
 
 #[derive(Default)]

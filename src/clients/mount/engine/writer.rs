@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use fuser::{Errno, ReplyEmpty};
 
-use crate::cluster_lock::ClusterLock;
-use crate::commit::Commit;
-use crate::connection::{ConnectionError, Outbox};
-use crate::copy::{LocalCopy, Version};
+use crate::engine::cluster_lock::ClusterLock;
+use crate::engine::commit::Commit;
+use crate::engine::copy::{LocalCopy, Version};
+use crate::engine::follower::Follower;
+use crate::files::locks::LockHolder;
 use crate::files::{BeginRequest, CommitRequest};
-use crate::follower::Follower;
-use crate::locks::LockHolder;
+use crate::leader::connection::{ConnectionError, Outbox};
 use crate::vitals::WriteRight;
 use wallaby_mount_protocol::{Activity, HEARTBEAT_INTERVAL, LockEvent};
 

@@ -10,9 +10,9 @@ use std::{env, io};
 use tokio::sync::watch;
 
 use crate::error::MountError;
-use crate::keeper::start_error;
-use crate::mount_point::is_mounted;
-use crate::sessions::spawn;
+use crate::fuse::sessions::spawn;
+use crate::path::mount_point::is_mounted;
+use crate::supervisor::keeper::start_error;
 use crate::vitals::HUNG;
 
 /// Dropping the probe ends its thread.

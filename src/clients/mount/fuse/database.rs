@@ -2,7 +2,7 @@
 //!
 //! | File | Kernel cache | Writable | A plain copy gets |
 //! |---|---|---|---|
-//! | main | invalidated page by page | no | one commit; see [`crate::pins`] |
+//! | main | invalidated page by page | no | one commit; see [`crate::fuse::pins`] |
 //! | `-wal` | none | by the holder of the write lock | zeros, which SQLite ignores |
 //! | `-shm` | updated by the engine | through shared memory | an index that SQLite rebuilds |
 
@@ -17,12 +17,12 @@ use fuser::{
 };
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::cache::CacheError;
+use crate::files::cache::CacheError;
+use crate::files::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
+use crate::files::transaction::WriteError;
+use crate::files::wal_index::FILE_BYTES;
 use crate::files::{BeginRequest, CheckpointRequest, CommitRequest, Event, FileKind, Files};
-use crate::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
-use crate::programs::{PENDING, Progress, SHARED};
-use crate::transaction::WriteError;
-use crate::wal_index::FILE_BYTES;
+use crate::fuse::programs::{PENDING, Progress, SHARED};
 use wallaby_platform::processes::process_of;
 use wallaby_platform::{UNLOCK, WRITE_LOCK};
 use wallaby_wal::format::WAL_HEADER_BYTES;

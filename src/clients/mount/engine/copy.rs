@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 use fuser::{INodeNo, Notifier};
 
-use crate::cache::{Cache, CacheError, Location};
+use crate::files::cache::{Cache, CacheError, Location};
+use crate::files::locks::{LockHolder, WAL_READERS};
+use crate::files::transaction::Transaction;
+use crate::files::wal_index::FRAMES_MAX;
 use crate::files::{FileKind, Files};
-use crate::locks::{LockHolder, WAL_READERS};
-use crate::transaction::Transaction;
 use crate::vitals::WriteRight;
-use crate::wal_index::FRAMES_MAX;
 use wallaby_wal::format::frame_offset;
 use wallaby_wal::index::{BACKFILL_OFFSET, READ_MARKS, READ_MARKS_OFFSET, region_of_frame};
 use wallaby_wal::{

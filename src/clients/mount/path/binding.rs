@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::config::MountConfig;
-use crate::connection::Purpose;
-use crate::database::MountedDatabase;
 use crate::error::MountError;
-use crate::local_file::{Content, LocalFile};
-use crate::mount_point::Layout;
-use crate::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
-use crate::search::{Found, Nodes, clusters_of};
-use crate::sessions::spawn;
+use crate::fuse::database::MountedDatabase;
+use crate::fuse::sessions::spawn;
+use crate::leader::connection::Purpose;
+use crate::leader::search::{Found, Nodes, clusters_of};
+use crate::path::local_file::{Content, LocalFile};
+use crate::path::mount_point::Layout;
+use crate::path::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
 use wallaby_mount_protocol::{Description, HEARTBEAT_INTERVAL};
 
 /// What was known at the path of one database when the mount started.

@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cache::{CacheError, Location};
-use crate::connection::Outbox;
-use crate::copy::{Injection, LocalCopy, Version};
+use crate::engine::copy::{Injection, LocalCopy, Version};
+use crate::files::cache::{CacheError, Location};
+use crate::leader::connection::Outbox;
 use wallaby_mount_protocol::{MountMessage, Page, Update};
 use wallaby_wal::{DatabaseHash, Delta, PageCount, PageHash, PageNumber};
 

@@ -3,9 +3,9 @@
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 
-use crate::connection::{Connection, ConnectionError, Outbox, Purpose};
 use crate::error::MountError;
-use crate::search::{Found, Nodes};
+use crate::leader::connection::{Connection, ConnectionError, Outbox, Purpose};
+use crate::leader::search::{Found, Nodes};
 use wallaby_mount_protocol::{LeaderMessage, MountId, MountMessage};
 
 /// How the leader knows a mount.

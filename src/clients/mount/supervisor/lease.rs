@@ -14,12 +14,12 @@ use futures_util::future::select_all;
 use tokio::time::{interval, timeout};
 
 use crate::config::ClusterConfig;
-use crate::connection::Purpose;
-use crate::database::MountedDatabase;
 use crate::error::MountError;
-use crate::link::{Identity, Link, LinkEvent};
+use crate::fuse::database::MountedDatabase;
+use crate::leader::connection::Purpose;
+use crate::leader::link::{Identity, Link, LinkEvent};
+use crate::leader::search::Nodes;
 use crate::mount::runtime;
-use crate::search::Nodes;
 use crate::vitals::{Vitals, WriteRight};
 use wallaby_mount_protocol::{
     Activity, CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountMessage, Report,

@@ -13,10 +13,10 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::{ClusterConfig, DEFAULT_DATABASE};
-use crate::connection::{
+use crate::error::MountError;
+use crate::leader::connection::{
     Authentication, Connection, ConnectionError, Outbox, Purpose, cluster_of, get,
 };
-use crate::error::MountError;
 use wallaby_mount_protocol::{Description, LeaderMessage, PATH, Welcome};
 use wallaby_transport::ClientTls;
 use wallaby_wal::{ClusterId, PageSize};

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use fuser::Errno;
 
-use crate::cache::{CacheError, Location};
-use crate::connection::Outbox;
-use crate::copy::{LocalCopy, Version};
+use crate::engine::copy::{LocalCopy, Version};
 use crate::files::CommitRequest;
+use crate::files::cache::{CacheError, Location};
+use crate::leader::connection::Outbox;
 use wallaby_mount_protocol::{MountMessage, PAGES_BYTES_MAX, Page, Submission};
 use wallaby_wal::DatabaseHash;
 

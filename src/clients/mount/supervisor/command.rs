@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 use crate::config::CommandConfig;
-use crate::health_url::{HealthUrl, UrlHealth};
-use crate::keeper::Keeper;
-use crate::lease::Lease;
-use crate::signals::KILL_ALL;
+use crate::supervisor::health_url::{HealthUrl, UrlHealth};
+use crate::supervisor::keeper::Keeper;
+use crate::supervisor::lease::Lease;
+use crate::supervisor::signals::KILL_ALL;
 use wallaby_mount_protocol::HEARTBEAT_INTERVAL;
 use wallaby_platform::Signal;
 

@@ -11,9 +11,9 @@
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use crate::cache::{Cache, CacheError, Location};
-use crate::locks::LockHolder;
-use crate::wal_index::FRAMES_MAX;
+use crate::files::cache::{Cache, CacheError, Location};
+use crate::files::locks::LockHolder;
+use crate::files::wal_index::FRAMES_MAX;
 use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES};
 use wallaby_wal::{FrameHeader, PageCount, PageNumber, Salts, WalHeader};
 

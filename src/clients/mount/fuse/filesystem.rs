@@ -13,15 +13,15 @@ use fuser::{
     ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 
-use crate::database::{MountedDatabase, length};
 use crate::files::FileKind::{Main, Shm, Wal};
+use crate::files::locks::LockHolder;
+use crate::files::wal_index::FILE_BYTES;
 use crate::files::{BeginRequest, Event, FileKind};
-use crate::locks::LockHolder;
-use crate::mount_point::Access;
-use crate::pins::View;
-use crate::programs::{PENDING, Progress, SHARED};
-use crate::wal_index::FILE_BYTES;
-use crate::warnings::Warnings;
+use crate::fuse::database::{MountedDatabase, length};
+use crate::fuse::pins::View;
+use crate::fuse::programs::{PENDING, Progress, SHARED};
+use crate::fuse::warnings::Warnings;
+use crate::path::mount_point::Access;
 use wallaby_platform::processes::process_of;
 use wallaby_platform::{READ_LOCK, UNLOCK, WRITE_LOCK};
 
@@ -102,8 +102,8 @@ impl MountedFiles {
         }
     }
 
-    /// Answers the requests for the attributes of a main file that [`crate::programs`] admits. They
-    /// may have arrived in another session.
+    /// Answers the requests for the attributes of a main file that [`crate::fuse::programs`]
+    /// admits. They may have arrived in another session.
     fn admit(&self, database: &MountedDatabase) {
         let admitted = database.files.programs.lock().take_admitted();
         if let Some((_, inode)) = database.files.kernel[Main as usize].get() {

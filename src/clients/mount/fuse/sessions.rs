@@ -8,11 +8,11 @@ use fuser::{Config, INodeNo, MountOption, Session, SessionACL, SessionUnmounter}
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::config::MountConfig;
-use crate::database::MountedDatabase;
 use crate::error::MountError;
 use crate::files::FileKind;
-use crate::filesystem::{Entry, MountedFiles};
-use crate::mount_point::{Access, Layout, SUBTYPE, clear};
+use crate::fuse::database::MountedDatabase;
+use crate::fuse::filesystem::{Entry, MountedFiles};
+use crate::path::mount_point::{Access, Layout, SUBTYPE, clear};
 
 /// Dropping this value unmounts everything, even if programs have the files open.
 pub(crate) struct Sessions {

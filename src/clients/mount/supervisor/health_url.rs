@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::config::BoxError;
-use crate::connection::get;
 use crate::error::MountError;
+use crate::leader::connection::get;
 
 #[derive(Clone)]
 pub(crate) struct HealthUrl {

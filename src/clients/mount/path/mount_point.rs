@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use crate::config::MountConfig;
 use crate::error::MountError;
 use crate::files::FileKind;
-use crate::local_file::LocalFile;
-use crate::record;
+use crate::path::local_file::LocalFile;
+use crate::path::record;
 
 /// The FUSE subtype by which a Wallaby mount is recognized in the mount table.
 pub(crate) const SUBTYPE: &str = "wallaby";

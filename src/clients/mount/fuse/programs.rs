@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use fuser::{Errno, ReplyAttr};
 
-use crate::locks::LockHolder;
+use crate::files::locks::LockHolder;
 
 /// The bytes of SQLite's shared lock on the main file.
 pub(crate) const SHARED: RangeInclusive<u64> = 0x4000_0002..=0x4000_01ff;

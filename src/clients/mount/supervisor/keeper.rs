@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::config::CommandConfig;
 use crate::error::MountError;
 use crate::mount::runtime;
-use crate::signals::{CONTROL_SIGNALS, KILL_ALL, STOP_SIGNALS, Signals};
+use crate::supervisor::signals::{CONTROL_SIGNALS, KILL_ALL, STOP_SIGNALS, Signals};
 use wallaby_platform::{ProcessGroup, Signal, processes};
 
 /// The program must call [`run_keeper`] if it is started under this name.
