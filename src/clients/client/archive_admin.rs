@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use wallaby_archive::{
-    ArchiveKey, Catalog, Depth, Folder, Mark, Store, Tag, TagKind, Timeline, TimelineId, Window,
+    ArchiveKey, Depth, Folder, Mark, Store, Tag, TagKind, Timeline, TimelineId, TimelineTree,
+    Window,
 };
 
 use crate::archive_databases::{CATALOG_ID, Named, Outcomes, Output, in_parallel, query_catalog};
@@ -149,7 +150,7 @@ fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
 /// The IDs in those catalogs that the selected one does not continue. A restore would otherwise
 /// adopt them, as it does with a database that was created just before a disaster.
 fn databases_of_rivals(store: &Store) -> Result<Vec<String>, ClientError> {
-    let timelines = Catalog::load(store)?;
+    let timelines = TimelineTree::load(store)?;
     let selected = timelines.choose(None)?;
     let mut ids = Vec::new();
     for rival in timelines.timelines() {
@@ -168,7 +169,7 @@ fn writer(timeline: &Timeline) -> Option<u128> {
 
 /// Whether a rival runs on a copy of the volumes. It then has the same groups, and only the
 /// selected cluster can tell which commits are its own.
-fn has_copied_volume(timelines: &Catalog, selected: &Timeline) -> bool {
+fn has_copied_volume(timelines: &TimelineTree, selected: &Timeline) -> bool {
     let mut marks = timelines.marks().iter();
     // An earlier selection has hidden the rival, even if no cluster has completed it.
     let candidates = if marks.any(|mark| matches!(mark, Mark::Selected(_))) {
@@ -199,11 +200,11 @@ fn wait_for_review(store: &Store, mark: &Mark, timeout: Duration) -> Result<(), 
 
 /// Selects the timeline that has all commits of `group`, unless the default one is that group's.
 fn select_group(store: &Store, group: Option<u128>) -> Result<(), wallaby_archive::Error> {
-    let catalog = Catalog::load(store)?;
-    let mut own = Vec::from_iter(catalog.timelines());
+    let tree = TimelineTree::load(store)?;
+    let mut own = Vec::from_iter(tree.timelines());
     own.retain(|timeline| group.is_some() && writer(timeline) == group);
     if own.is_empty()
-        || catalog
+        || tree
             .choose(None)
             .is_ok_and(|default| writer(default) == group)
     {
@@ -211,9 +212,9 @@ fn select_group(store: &Store, group: Option<u128>) -> Result<(), wallaby_archiv
     }
     match own
         .iter()
-        .rfind(|newest| own.iter().all(|other| catalog.contains(newest, other)))
+        .rfind(|newest| own.iter().all(|other| tree.contains(newest, other)))
     {
-        Some(newest) => catalog.select(newest.id()),
+        Some(newest) => tree.select(newest.id()),
         None => Err(wallaby_archive::Error::Ambiguous(
             own.iter().map(ToString::to_string).collect(),
         )),
@@ -242,19 +243,19 @@ fn acknowledge(
     id: Option<TimelineId>,
     output: &mut Output,
 ) -> Result<(), ClientError> {
-    let catalog = &Catalog::load(&store.cached())?;
-    let timeline = match catalog.choose(id) {
+    let tree = &TimelineTree::load(&store.cached())?;
+    let timeline = match tree.choose(id) {
         Err(wallaby_archive::Error::Empty) if !store.is_default() => {
             return Err(ClientError::ArchiveLacksDatabase);
         }
         timeline => timeline?,
     };
-    let windows = Window::of_lineage(catalog, timeline, Depth::Content)?;
+    let windows = Window::of_lineage(tree, timeline, Depth::Content)?;
     if windows.last().is_some_and(Window::needs_snapshot) {
         return Err(ClientError::SnapshotRequired);
     }
     // The leader's audit only lists objects, so it can see a gap start later than it does.
-    let listed = Window::of_lineage(catalog, timeline, Depth::Listing)?;
+    let listed = Window::of_lineage(tree, timeline, Depth::Listing)?;
     let mut acknowledged = Vec::new();
     for (mut window, mut listed) in windows.into_iter().zip(listed) {
         listed
@@ -266,7 +267,7 @@ fn acknowledge(
                 .lines
                 .push(format!("Timeline {} has no defects.", window.timeline));
         }
-        let store = &catalog.choose(Some(window.timeline))?.store;
+        let store = &tree.choose(Some(window.timeline))?.store;
         for defect in &window.defects {
             Tag::create(store, defect.index, TagKind::Acknowledged)?;
             output.lines.push(format!(
@@ -377,7 +378,7 @@ impl Snapshots {
     }
 
     fn end(&self, store: &Store) -> Result<Requested, wallaby_archive::Error> {
-        match Catalog::load(store)?.choose(self.timeline) {
+        match TimelineTree::load(store)?.choose(self.timeline) {
             Ok(timeline) => Ok(Some((
                 timeline.id(),
                 timeline.head.map_or(0, |head| head.index),

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use wallaby_archive::{Catalog, Store, Target, TimelineId};
+use wallaby_archive::{Store, Target, TimelineId, TimelineTree};
 
 use crate::archive_flags::{scratch_dir, with_spinner};
 use crate::error::ClientError;
@@ -221,7 +221,7 @@ fn named_ids(root: &Store) -> Result<Option<Vec<String>>, wallaby_archive::Error
         ids.retain(|id| !rejected.contains(id));
         return Ok(Some(ids));
     }
-    let state = Catalog::load(root)?
+    let state = TimelineTree::load(root)?
         .choose(None)?
         .head
         .and_then(|head| head.state);
@@ -258,7 +258,7 @@ pub(crate) fn query_catalog(
     let directory = scratch_dir(scratch)?;
     let file = directory.path().join("catalog.db");
     wallaby_archive::restore(
-        &Catalog::load(&store.cached())?,
+        &TimelineTree::load(&store.cached())?,
         timeline,
         Target::Newest,
         &file,
@@ -272,7 +272,7 @@ pub(crate) fn query_catalog(
 
 /// The name of a database that the catalog does not list, if a restore could bring it back.
 fn restorable_name(store: &Store) -> Result<Option<String>, wallaby_archive::Error> {
-    for timeline in Catalog::load(store)?.timelines() {
+    for timeline in TimelineTree::load(store)?.timelines() {
         if timeline.had_snapshot()? {
             return store.label();
         }

@@ -7,7 +7,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use wallaby_archive::{
-    ArchiveKey, Catalog, ClusterName, Restored, Store, Target, TimelineId, Window, timestamp,
+    ArchiveKey, ClusterName, Restored, Store, Target, TimelineId, TimelineTree, Window, timestamp,
 };
 
 use crate::error::{ClientError, UsageError};
@@ -28,11 +28,15 @@ pub struct TimelineFlags {
 
 impl TimelineFlags {
     /// Reads the timelines of a named database, or of the default one.
-    pub(crate) fn open(&self, url: &str, database: Option<&str>) -> Result<Catalog, ClientError> {
+    pub(crate) fn open(
+        &self,
+        url: &str,
+        database: Option<&str>,
+    ) -> Result<TimelineTree, ClientError> {
         let store = self.store(url, database)?;
         with_spinner(|progress| {
             progress("reading the archive's timelines");
-            Ok(Catalog::load(&store.cached())?)
+            Ok(TimelineTree::load(&store.cached())?)
         })
     }
 
@@ -117,18 +121,18 @@ pub(crate) fn scratch_dir(parent: Option<&Path>) -> Result<TempDir, ClientError>
 
 /// Prints the recovery windows of timelines. Fails if one has a defect that is not acknowledged.
 pub(crate) fn print_windows(
-    catalog: &Catalog,
+    tree: &TimelineTree,
     windows: &[Window],
     mut print_line: impl FnMut(String),
 ) -> Result<(), ClientError> {
-    let default = catalog.choose(None).ok().map(wallaby_archive::Timeline::id);
+    let default = tree.choose(None).ok().map(wallaby_archive::Timeline::id);
     for window in windows {
         let mark = if default == Some(window.timeline) {
             " (default)"
         } else {
             ""
         };
-        print_line(format!("{}{mark}", catalog.choose(Some(window.timeline))?));
+        print_line(format!("{}{mark}", tree.choose(Some(window.timeline))?));
         for span in &window.spans {
             let [first, last] = [span.first, span.last]
                 .map(|point| format!("{} (index {})", timestamp::text(point.time), point.index));

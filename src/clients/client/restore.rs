@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use wallaby_archive::{
-    Catalog, ClusterName, Depth, Restored, Store, Target, TimelineId, Window, timestamp,
+    ClusterName, Depth, Restored, Store, Target, TimelineId, TimelineTree, Window, timestamp,
     windows_json,
 };
 use wallaby_wal::Settings;
@@ -78,10 +78,10 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     if database.is_none() && flags.cluster.token.is_some() {
         return Err(UsageError::MissingDatabase.into());
     }
-    let catalog = flags.point.source.open(&flags.from, database)?;
+    let tree = flags.point.source.open(&flags.from, database)?;
     let timeline = flags.point.source.id();
     if flags.list {
-        return list(&flags.from, &catalog, timeline);
+        return list(&flags.from, &tree, timeline);
     }
     let target = flags.point.target()?;
     if let Some(to) = &flags.to {
@@ -90,7 +90,7 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         } else {
             to
         };
-        let restored = restore_to_file(&catalog, timeline, target, file)?;
+        let restored = restore_to_file(&tree, timeline, target, file)?;
         for setting in Setting::on_in(&restored) {
             let name = setting.name;
             let command = setting.command;
@@ -115,8 +115,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
-    let restored = restore_to_file(&catalog, timeline, target, &file)?;
-    let archived = catalog.with_origin(restored.settings);
+    let restored = restore_to_file(&tree, timeline, target, &file)?;
+    let archived = tree.with_origin(restored.settings);
     let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived))?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
@@ -153,14 +153,13 @@ fn check_name(url: &str, cluster: &Cluster) -> Result<(), ClientError> {
 }
 
 fn restore_to_file(
-    catalog: &Catalog,
+    tree: &TimelineTree,
     timeline: Option<TimelineId>,
     target: Target,
     file: &Path,
 ) -> Result<Restored, ClientError> {
-    let restored = with_spinner(|progress| {
-        wallaby_archive::restore(catalog, timeline, target, file, progress)
-    })?;
+    let restored =
+        with_spinner(|progress| wallaby_archive::restore(tree, timeline, target, file, progress))?;
     print_line(format_args!(
         "{}: timeline {}, index {}, last commit {}, {} bytes, verified hash {}",
         file.display(),
@@ -230,12 +229,16 @@ impl Setting {
 }
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
-fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Value, ClientError> {
-    let conflict = match catalog.choose(timeline) {
+fn list(
+    url: &str,
+    tree: &TimelineTree,
+    timeline: Option<TimelineId>,
+) -> Result<Value, ClientError> {
+    let conflict = match tree.choose(timeline) {
         Err(conflict @ wallaby_archive::Error::Ambiguous(_)) => Some(conflict),
         chosen => chosen.map(|_| None)?,
     };
-    let wanted = catalog
+    let wanted = tree
         .timelines()
         .filter(|candidate| timeline.map_or(!candidate.is_expired(), |id| id == candidate.id()));
     let windows = wanted.map(|timeline| Window::of(timeline, u64::MAX, Depth::Listing));
@@ -248,9 +251,9 @@ fn list(url: &str, catalog: &Catalog, timeline: Option<TimelineId>) -> Result<Va
     if let Some(name) = &name {
         print_line(format_args!("cluster name {name}"));
     }
-    print_windows(catalog, &windows, print_line).unwrap_or_else(warn);
+    print_windows(tree, &windows, print_line).unwrap_or_else(warn);
     conflict.iter().for_each(warn);
-    Ok(json!({ "cluster_name": name, "timelines": windows_json(catalog, &windows) }))
+    Ok(json!({ "cluster_name": name, "timelines": windows_json(tree, &windows) }))
 }
 
 /// Loads a backup into the cluster. Asks for confirmation first if that would overwrite data.

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::json;
 use wallaby_archive::{
-    Catalog, Depth, Mark, Store, Target, Verified, Window, timestamp, windows_json,
+    Depth, Mark, Store, Target, TimelineTree, Verified, Window, timestamp, windows_json,
 };
 
 use crate::archive_databases::{CATALOG_ID, Outcomes, Output};
@@ -110,14 +110,14 @@ impl Verifier<'_> {
             Depth::Content
         };
         progress("checking the recovery window");
-        let catalog = Catalog::load(&store.cached())?;
+        let tree = TimelineTree::load(&store.cached())?;
         let directory = self.flags.point.scratch_dir()?;
-        let windows = Window::of_lineage(&catalog, catalog.choose(id)?, depth)?;
-        let window_result = print_windows(&catalog, &windows, |line| output.lines.push(line));
+        let windows = Window::of_lineage(&tree, tree.choose(id)?, depth)?;
+        let window_result = print_windows(&tree, &windows, |line| output.lines.push(line));
         let file = directory.path().join("restored.db");
-        let trial = wallaby_archive::verify(&catalog, id, self.target, &file, progress);
+        let trial = wallaby_archive::verify(&tree, id, self.target, &file, progress);
         output.json = json!({
-            "timelines": windows_json(&catalog, &windows),
+            "timelines": windows_json(&tree, &windows),
             "trial_restore": trial.as_ref().ok().map(|trial| restored_json(&trial.restored)),
         });
         let Verified { restored, duration } = trial?;

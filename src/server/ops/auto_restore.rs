@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use wallaby_archive::{
-    BackupStore, Catalog, ClusterName, Mark, Origin, SourceFile, Store, Tag, TagKind, Target,
+    BackupStore, ClusterName, Mark, Origin, SourceFile, Store, Tag, TagKind, Target, TimelineTree,
 };
 use wallaby_host::DatabaseId;
 use wallaby_wal::{CatalogLocation, ClusterId, Settings};
@@ -158,13 +158,13 @@ impl Task {
                 if self.replaces_original {
                     self.check_auth(Origin::of(store)?.as_ref())?;
                 }
-                self.download(&Catalog::load(&store.cached())?, &watchdog)?
+                self.download(&TimelineTree::load(&store.cached())?, &watchdog)?
             }
             RestoreSource::OwnArchive(store) => {
-                let catalog = Catalog::load(&store.cached())?;
-                if catalog.is_empty() && self.database.config().cluster_exists {
+                let tree = TimelineTree::load(&store.cached())?;
+                if tree.is_empty() && self.database.config().cluster_exists {
                     return Err(AutoRestoreError::EmptyArchive);
-                } else if catalog.is_empty() {
+                } else if tree.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
                     // The load tells the other nodes that the restore is over.
                     let empty =
@@ -173,8 +173,8 @@ impl Task {
                     return self.load(empty, None);
                 }
                 self.take_over(store)?;
-                let downloaded = self.download(&catalog, &watchdog)?;
-                self.record_branch_point(&catalog)?;
+                let downloaded = self.download(&tree, &watchdog)?;
+                self.record_branch_point(&tree)?;
                 downloaded
             }
         };
@@ -213,7 +213,7 @@ impl Task {
     fn check_archive(&self) -> Result<(), AutoRestoreError> {
         if let Some(archive) = &self.archive
             && !matches!(self.source, RestoreSource::OwnArchive(_))
-            && !Catalog::load(&archive.cached())?.is_empty()
+            && !TimelineTree::load(&archive.cached())?.is_empty()
         {
             return Err(AutoRestoreError::UsedArchive(archive.url().to_owned()));
         }
@@ -245,18 +245,17 @@ impl Task {
     /// Restores the default timeline into an upload.
     fn download(
         &self,
-        catalog: &Catalog,
+        tree: &TimelineTree,
         watchdog: &Watchdog,
     ) -> Result<(Upload, Option<Settings>), AutoRestoreError> {
         let path = self.database.config().data_dir.join(SCRATCH);
         // A failed attempt may have left the file.
         drop(std::fs::remove_file(&path));
         let mut progress = self.database.restoring().track_download();
-        let restored =
-            wallaby_archive::restore(catalog, None, Target::Newest, &path, &mut |step| {
-                progress(step);
-                watchdog.reset();
-            })?;
+        let restored = wallaby_archive::restore(tree, None, Target::Newest, &path, &mut |step| {
+            progress(step);
+            watchdog.reset();
+        })?;
         let upload = self
             .runtime
             .block_on(self.database.restoring().adopt(path))?;
@@ -266,15 +265,12 @@ impl Task {
         let timeline = restored.timeline;
         let last_commit = wallaby_archive::timestamp::text(restored.time);
         tracing::info!(%timeline, last_commit, "downloaded the archived database");
-        Ok((
-            upload.verified(),
-            Some(catalog.with_origin(restored.settings)),
-        ))
+        Ok((upload.verified(), Some(tree.with_origin(restored.settings))))
     }
 
     /// Tells the leader that starts this cluster's timeline, possibly another node, its parent.
-    fn record_branch_point(&self, catalog: &Catalog) -> Result<(), AutoRestoreError> {
-        let parent = catalog.choose(None)?;
+    fn record_branch_point(&self, tree: &TimelineTree) -> Result<(), AutoRestoreError> {
+        let parent = tree.choose(None)?;
         let index = parent.head.map_or(0, |head| head.data_index());
         let kind = TagKind::Restored(self.database.archiving().applied_state()?.cluster);
         // A read-only store must not prevent recovery. The settings name the parent too.

@@ -198,7 +198,7 @@ impl Store {
 }
 
 const FOLDER: &str = "databases";
-/// The folder in the catalog with an empty object for each rejected ID.
+/// The folder in `timelines/` with an empty object for each rejected ID.
 const REJECTED: &str = "rejected";
 const LABEL_START: &str = "database ";
 /// Labels are tiny, so latency dominates.

@@ -11,7 +11,7 @@
 //! | `ltx/9/<1>-<last>.ltx` | snapshot: a page file with all pages | daily |
 //!
 //! Numbers have 16 hexadecimal digits. Page files use Litestream's format and layout, so on S3
-//! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`Catalog`]: a
+//! their folders are `0000` and `0009`. The folder `timelines/` also holds the [`TimelineTree`]: a
 //! [`Record`] for each timeline, [`Tag`]s, [`Mark`]s, the [`Origin`], and any [`ClusterName`]. Each
 //! [named database](Store::database) has the same layout under `databases/<ID>/`.
 //!
@@ -28,7 +28,6 @@
 mod address;
 mod backup_store;
 mod batch;
-mod catalog;
 mod cluster_name;
 mod databases;
 mod encryption;
@@ -56,6 +55,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod timeline_tree;
 pub mod timestamp;
 mod upload;
 mod verify;
@@ -64,7 +64,6 @@ mod window;
 pub use address::redact;
 pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
 pub use batch::{BATCH_ENTRIES_MAX, Batch};
-pub use catalog::Catalog;
 pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use encryption::ArchiveKey;
 pub use error::Error;
@@ -81,6 +80,7 @@ pub use store::{RequestCounts, Store};
 pub use tag::{Tag, TagKind};
 pub use target::Target;
 pub use timeline::{Branch, EmbeddedAnchor, Reason, Record, Timeline};
+pub use timeline_tree::TimelineTree;
 pub use upload::Upload;
 pub use verify::{Verified, verify};
 pub use window::{Defect, Depth, Span, Window, windows_json};

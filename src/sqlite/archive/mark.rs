@@ -1,8 +1,8 @@
 //! Marks: work that is left for the cluster, stored as empty objects in the default database's
-//! catalog. Also the times of verifications.
+//! `timelines/`. Also the times of verifications.
 //!
 //! A sleeping database reads nothing from the store, but the leader of the default database lists
-//! that catalog regularly. A mark is deleted once its work is done, so it outlasts sleeps, restarts
+//! that folder regularly. A mark is deleted once its work is done, so it outlasts sleeps, restarts
 //! and the loss of nodes.
 
 use std::collections::BTreeMap;

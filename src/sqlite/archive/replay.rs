@@ -8,7 +8,6 @@ use std::path::Path;
 use wallaby_wal::{Delta, DeltaHeader, FenceDecision, Position};
 
 use crate::batch::Batch;
-use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::name::{Folder, Name, TimelineId};
 use crate::rebuilt_file::RebuiltFile;
@@ -16,11 +15,12 @@ use crate::state::State;
 use crate::store::Store;
 use crate::target::SEE_LIST;
 use crate::timeline::Timeline;
+use crate::timeline_tree::TimelineTree;
 use crate::{log, timestamp};
 
 /// One restore, across all its attempts.
 pub(crate) struct Replay<'a> {
-    pub(crate) catalog: &'a Catalog,
+    pub(crate) tree: &'a TimelineTree,
     /// The output file, next to which the database is built.
     pub(crate) file: &'a Path,
     pub(crate) progress: &'a mut dyn FnMut(&str),
@@ -106,7 +106,7 @@ impl Replay<'_> {
         let record = timeline.record.as_ref();
         if let Some(record) =
             record.filter(|record| !record.starts_ahead && record.start_index <= index)
-            && let Some((parent, branch_index)) = self.catalog.lineage(timeline).get(1)
+            && let Some((parent, branch_index)) = self.tree.lineage(timeline).get(1)
             && !parent.is_expired()
         {
             let first_index = parent

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use wallaby_wal::{CommitTime, DatabaseHash, Settings};
 
-use crate::catalog::Catalog;
 use crate::error::Error;
 use crate::name::TimelineId;
 use crate::replay::Replay;
 use crate::target::{Target, resolve};
+use crate::timeline_tree::TimelineTree;
 
 /// The result of a restore.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -43,7 +43,7 @@ pub struct Restored {
 /// * A [defect](Error::is_defect) if a required object is unusable and has no substitute.
 /// * [`Error::Store`] if a request to the store fails.
 pub fn restore(
-    catalog: &Catalog,
+    tree: &TimelineTree,
     timeline: Option<TimelineId>,
     target: Target,
     file: &Path,
@@ -65,9 +65,9 @@ pub fn restore(
     }
     check_leftovers(file)?;
     let mut warnings = Vec::new();
-    let (timeline, index) = resolve(catalog, catalog.choose(timeline)?, target, &mut warnings)?;
+    let (timeline, index) = resolve(tree, tree.choose(timeline)?, target, &mut warnings)?;
     let mut replay = Replay {
-        catalog,
+        tree,
         file,
         progress,
         excluded: Vec::new(),

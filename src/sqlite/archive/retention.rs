@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use wallaby_wal::CommitTime;
 
-use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::log;
 use crate::name::{Folder, Name};
 use crate::page_file::PageFile;
 use crate::tag::{Tag, TagKind};
 use crate::timeline::Timeline;
+use crate::timeline_tree::TimelineTree;
 
 /// A retention policy.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -36,20 +36,19 @@ pub struct Retention {
 /// # Errors
 ///
 /// Returns [`Error::Store`] if a request to the store fails.
-pub fn expire(catalog: &Catalog, timeline: &Timeline, retention: Retention) -> Result<(), Error> {
-    let is_default = catalog
+pub fn expire(tree: &TimelineTree, timeline: &Timeline, retention: Retention) -> Result<(), Error> {
+    let is_default = tree
         .choose(None)
         .is_ok_and(|chosen| chosen.id() == timeline.id());
     if !is_default {
         return Ok(());
     }
     let mut lineage = Vec::from_iter(
-        catalog
-            .lineage(timeline)
+        tree.lineage(timeline)
             .into_iter()
             .map(|(ancestor, _)| ancestor),
     );
-    lineage.retain(|ancestor| catalog.contains(timeline, ancestor));
+    lineage.retain(|ancestor| tree.contains(timeline, ancestor));
     let ancestors = lineage
         .iter()
         .skip(1)
@@ -139,5 +138,5 @@ fn truncate(timeline: &Timeline, start: u64) -> Result<(), Error> {
         (1..start).contains(&tag.index) && !matches!(tag.kind, TagKind::Selected { .. })
     };
     let tags = timeline.tags.iter().filter(is_expired);
-    store.remove_at(tags.map(|tag| store.catalog_path(&tag.file())).collect())
+    store.remove_at(tags.map(|tag| store.timelines_path(&tag.file())).collect())
 }

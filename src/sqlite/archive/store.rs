@@ -131,7 +131,7 @@ impl Store {
             }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
             // Release 0.4 left these readable by all. The directory itself may have other uses.
-            for folder in ["databases", "ltx", CATALOG, "wallaby"].map(|name| path.join(name)) {
+            for folder in ["databases", "ltx", TIMELINES, "wallaby"].map(|name| path.join(name)) {
                 let is_public = |found: std::fs::Metadata| found.permissions().mode() & 0o007 != 0;
                 if folder.metadata().is_ok_and(is_public) {
                     // Some shared file systems have fixed modes.
@@ -403,9 +403,9 @@ impl Store {
         self.remove_at(names.iter().map(|name| self.path(*name)).collect())
     }
 
-    /// The names of the files and folders in the catalog.
-    pub(crate) fn list_catalog(&self) -> Result<Vec<String>, Error> {
-        self.list_children(&self.prefix.clone().join(CATALOG))
+    /// The names of the files and folders in `timelines/`.
+    pub(crate) fn list_timelines_folder(&self) -> Result<Vec<String>, Error> {
+        self.list_children(&self.prefix.clone().join(TIMELINES))
     }
 
     pub(crate) fn list_children(&self, path: &Path) -> Result<Vec<String>, Error> {
@@ -523,19 +523,19 @@ impl Store {
         self.folder_path(name.folder()).join(name.file())
     }
 
-    pub(crate) fn catalog_path(&self, file: &str) -> Path {
-        self.prefix.clone().join(CATALOG).join(file)
+    pub(crate) fn timelines_path(&self, file: &str) -> Path {
+        self.prefix.clone().join(TIMELINES).join(file)
     }
 
-    /// A file in the default database's catalog, which applies to all databases.
+    /// A file in the default database's `timelines/`, which applies to all databases.
     pub(crate) fn shared_path(&self, file: &str) -> Path {
-        self.client.root.clone().join(CATALOG).join(file)
+        self.client.root.clone().join(TIMELINES).join(file)
     }
 
     fn folder_path(&self, folder: Folder) -> Path {
         let root = match self.timeline {
             TimelineId::FIRST => self.prefix.clone(),
-            other => self.catalog_path(&other.to_string()),
+            other => self.timelines_path(&other.to_string()),
         };
         let folder = folder.path(self.client.backend == Backend::S3);
         folder.split('/').fold(root, Path::join)
@@ -628,5 +628,5 @@ impl Drop for StoreRuntime {
     }
 }
 
-const CATALOG: &str = "timelines";
+const TIMELINES: &str = "timelines";
 const LIST_PAGE_KEYS: u32 = 1000;

@@ -1,4 +1,4 @@
-//! Tags: facts about an index of a timeline, stored as empty objects in the catalog.
+//! Tags: facts about an index of a timeline, stored as empty objects in `timelines/`.
 //!
 //! The key `timelines/<timeline>-<index>-<kind>[-<argument>...].tag` carries all information, with
 //! decimal numbers. One listing thus reads all tags, and a tag has no content to be corrupted.
@@ -51,7 +51,7 @@ impl Tag {
     /// Returns [`Error::Store`] if the tag cannot be uploaded.
     pub fn create(store: &Store, index: u64, kind: TagKind) -> Result<(), Error> {
         let timeline = store.timeline();
-        let path = store.catalog_path(
+        let path = store.timelines_path(
             &Self {
                 timeline,
                 index,

@@ -9,12 +9,12 @@ use std::ops::RangeInclusive;
 
 use wallaby_wal::CommitTime;
 
-use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::log::{self, Segment};
 use crate::name::{Folder, Name};
 use crate::tag::TagKind;
 use crate::timeline::{Reason, Timeline};
+use crate::timeline_tree::TimelineTree;
 use crate::timestamp::{now, text};
 
 /// The state to restore.
@@ -30,7 +30,7 @@ pub enum Target {
 
 /// Finds a target on a timeline or one of its ancestors.
 pub(crate) fn resolve<'a>(
-    catalog: &'a Catalog,
+    tree: &'a TimelineTree,
     timeline: &'a Timeline,
     target: Target,
     warnings: &mut Vec<String>,
@@ -45,7 +45,7 @@ pub(crate) fn resolve<'a>(
         ))),
         Target::Index(index) => {
             let mut holder = timeline;
-            for (parent, branch_index) in catalog.lineage(timeline).into_iter().skip(1) {
+            for (parent, branch_index) in tree.lineage(timeline).into_iter().skip(1) {
                 if holder.reason() == Some(Reason::Restore) || index > branch_index {
                     break;
                 }
@@ -53,7 +53,7 @@ pub(crate) fn resolve<'a>(
             }
             Ok((holder, earliest_equivalent(holder, index)?))
         }
-        Target::Time(time) => resolve_time(&runs(catalog, timeline, end)?, time, warnings),
+        Target::Time(time) => resolve_time(&runs(tree, timeline, end)?, time, warnings),
     }
 }
 
@@ -168,9 +168,13 @@ enum Next {
 }
 
 /// The runs of a timeline's history, oldest first.
-fn runs<'a>(catalog: &'a Catalog, newest: &'a Timeline, head: u64) -> Result<Vec<Run<'a>>, Error> {
+fn runs<'a>(
+    tree: &'a TimelineTree,
+    newest: &'a Timeline,
+    head: u64,
+) -> Result<Vec<Run<'a>>, Error> {
     let mut runs = Vec::new();
-    for (timeline, branch_index) in catalog.lineage(newest).into_iter().rev() {
+    for (timeline, branch_index) in tree.lineage(newest).into_iter().rev() {
         let created_at = timeline
             .record
             .as_ref()

@@ -10,8 +10,8 @@ use wallaby_wal::{
 };
 
 use crate::{
-    Batch, Branch, Catalog, Depth, Error, Name, PageFile, Reason, Record, Retention, Span, State,
-    Store, Tag, TagKind, Target, TimelineId, Window, expire, restore, timestamp,
+    Batch, Branch, Depth, Error, Name, PageFile, Reason, Record, Retention, Span, State, Store,
+    Tag, TagKind, Target, TimelineId, TimelineTree, Window, expire, restore, timestamp,
 };
 
 const SIZE: PageSize = PageSize::DEFAULT;
@@ -143,7 +143,10 @@ impl History {
             created_at: timestamp::text(self.state.time),
             anchor: None,
         };
-        self.store = Catalog::load(&self.store).unwrap().create(&record).unwrap();
+        self.store = TimelineTree::load(&self.store)
+            .unwrap()
+            .create(&record)
+            .unwrap();
         self.archive(self.state, self.index, Vec::new());
     }
 
@@ -175,19 +178,19 @@ impl History {
     }
 
     fn spans(&self) -> Vec<Span> {
-        let catalog = Catalog::load(&self.store).unwrap();
-        Window::of(catalog.choose(None).unwrap(), u64::MAX, Depth::Content)
+        let tree = TimelineTree::load(&self.store).unwrap();
+        Window::of(tree.choose(None).unwrap(), u64::MAX, Depth::Content)
             .unwrap()
             .spans
     }
 
     fn expire(&self, retention_seconds: u64, interval_seconds: u64) {
-        let catalog = Catalog::load(&self.store).unwrap();
+        let tree = TimelineTree::load(&self.store).unwrap();
         let retention = Retention {
             period: Duration::from_secs(retention_seconds),
             snapshot_interval: Duration::from_secs(interval_seconds),
         };
-        expire(&catalog, catalog.choose(None).unwrap(), retention).unwrap();
+        expire(&tree, tree.choose(None).unwrap(), retention).unwrap();
     }
 
     fn commit_and_snapshot(&mut self, second: u64) {
@@ -199,7 +202,7 @@ impl History {
     fn restored(&self, target: Target) -> Result<Vec<u8>, Error> {
         let file = self.dir.path().join("restored");
         restore(
-            &Catalog::load(&self.store)?,
+            &TimelineTree::load(&self.store)?,
             None,
             target,
             &file,
@@ -396,11 +399,11 @@ fn lost_first_snapshot_is_no_gap() {
     }
     history.snapshot();
     Tag::create(&history.store, history.index, TagKind::WindowStart).unwrap();
-    let catalog = Catalog::load(&history.store).unwrap();
+    let tree = TimelineTree::load(&history.store).unwrap();
     for (time, pages) in states {
         let file = history.dir.path().join(time.to_string());
         let target = Target::Time(CommitTime(time));
-        restore(&catalog, None, target, &file, &mut |_| {}).unwrap();
+        restore(&tree, None, target, &file, &mut |_| {}).unwrap();
         assert!(std::fs::read(file).unwrap() == pages);
     }
 }
@@ -423,8 +426,8 @@ fn late_upload_before_a_gap_is_no_conflict() {
         history.snapshot();
         history.store = history.store.on(TimelineId::FIRST);
         history.archive(begin, 2, late);
-        let catalog = Catalog::load(&history.store).unwrap();
-        let chosen = catalog.choose(None).ok().map(|timeline| timeline.id().0);
+        let tree = TimelineTree::load(&history.store).unwrap();
+        let chosen = tree.choose(None).ok().map(|timeline| timeline.id().0);
         assert_eq!(chosen, (!is_conflict).then_some(2));
     }
 }

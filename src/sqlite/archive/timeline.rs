@@ -154,7 +154,7 @@ impl Record {
 }
 
 fn path(store: &Store) -> object_store::path::Path {
-    store.catalog_path(&format!("{}{RECORD_SUFFIX}", store.timeline()))
+    store.timelines_path(&format!("{}{RECORD_SUFFIX}", store.timeline()))
 }
 
 impl Timeline {

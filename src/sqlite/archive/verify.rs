@@ -4,11 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::catalog::Catalog;
 use crate::error::Error;
 use crate::name::TimelineId;
 use crate::restore::{Restored, restore};
 use crate::target::Target;
+use crate::timeline_tree::TimelineTree;
 
 /// The result of a successful trial restore.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -27,14 +27,14 @@ pub struct Verified {
 /// Fails whenever [`restore`] does. Also returns [`Error::Integrity`] if the restored database
 /// fails SQLite's integrity check, and [`Error::File`] if `scratch` cannot be removed.
 pub fn verify(
-    catalog: &Catalog,
+    tree: &TimelineTree,
     timeline: Option<TimelineId>,
     target: Target,
     scratch: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Verified, Error> {
     let started = Instant::now();
-    let mut restored = restore(catalog, timeline, target, scratch, progress)?;
+    let mut restored = restore(tree, timeline, target, scratch, progress)?;
     let duration = started.elapsed();
     progress("integrity check");
     let unchecked = wallaby_sql::check_integrity(scratch);

@@ -6,7 +6,6 @@ use std::thread;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::catalog::Catalog;
 use crate::error::{Error, catch_defect};
 use crate::log::{self, Segment};
 use crate::ltx::HEADER_BYTES;
@@ -17,6 +16,7 @@ use crate::store::Store;
 use crate::tag::TagKind;
 use crate::target::follows_gap;
 use crate::timeline::{Reason, Timeline};
+use crate::timeline_tree::TimelineTree;
 use crate::timestamp;
 
 /// How thoroughly a window is checked.
@@ -68,11 +68,11 @@ impl Window {
     ///
     /// Returns [`Error::Store`] if a request to the store fails.
     pub fn of_lineage(
-        catalog: &Catalog,
+        tree: &TimelineTree,
         timeline: &Timeline,
         depth: Depth,
     ) -> Result<Vec<Self>, Error> {
-        let mut lineage = catalog.lineage(timeline);
+        let mut lineage = tree.lineage(timeline);
         lineage[0].1 = u64::MAX;
         let retained = lineage
             .into_iter()
@@ -132,8 +132,8 @@ impl Window {
 
 /// The recovery windows as JSON.
 #[must_use]
-pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
-    let default = catalog.choose(None).ok().map(Timeline::id);
+pub fn windows_json(tree: &TimelineTree, windows: &[Window]) -> Value {
+    let default = tree.choose(None).ok().map(Timeline::id);
     let describe = |window: &Window| {
         let spans = window.spans.iter().map(|span| {
             let [first, last] = [span.first, span.last]
@@ -147,7 +147,7 @@ pub fn windows_json(catalog: &Catalog, windows: &[Window]) -> Value {
                 "acknowledged": defect.is_acknowledged,
             })
         });
-        let timeline = catalog.choose(Some(window.timeline)).ok();
+        let timeline = tree.choose(Some(window.timeline)).ok();
         let child = timeline.filter(|timeline| timeline.parent().is_some());
         json!({
             "timeline": window.timeline.0,

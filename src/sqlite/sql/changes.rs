@@ -9,7 +9,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `record` | the changes and their encoding |
-//! | `catalog` | the columns of each table, and the effect of a schema change |
+//! | `schema_copy` | the columns of each table, and the effect of a schema change |
 //! | `selection` | what a change means to a consumer with a filter |
 //! | `spool` | the encoded changes of one transaction, in memory or in a file |
 //! | `recorder` | the state that SQLite's callbacks update and the commit gate takes |
@@ -18,9 +18,9 @@
 //! Invariant: while capture is enabled, a commit either has all of its changes recorded, or a
 //! [`Change::Reset`](record::Change::Reset) for the tables that lack some.
 
-pub(crate) mod catalog;
 pub(crate) mod record;
 pub(crate) mod recorder;
+pub(crate) mod schema_copy;
 mod selection;
 pub(crate) mod spool;
 pub(crate) mod tracker;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use wallaby_archive::{Catalog, Error, Restored, Store, Target};
+use wallaby_archive::{Error, Restored, Store, Target, TimelineTree};
 
 /// An archive in a directory, and recent states that it must reproduce.
 pub struct Restores {
@@ -49,16 +49,16 @@ impl Restores {
     ///
     /// If an earlier state is restored with the wrong content.
     pub fn check(&mut self, snapshot: &[u8]) -> Result<u64, String> {
-        let catalog = Store::open(&self.url()).and_then(|store| Catalog::load(&store));
-        let catalog = catalog.map_err(|error| error.to_string())?;
-        let newest = self.restore(&catalog, Target::Newest);
+        let tree = Store::open(&self.url()).and_then(|store| TimelineTree::load(&store));
+        let tree = tree.map_err(|error| error.to_string())?;
+        let newest = self.restore(&tree, Target::Newest);
         let (newest, bytes) = newest.map_err(|error| error.to_string())?;
         if bytes != snapshot {
             return Err(format!("the archive ends with another state: {newest:?}"));
         }
         let mut restores = 1;
         for (index, hash) in &self.states {
-            match self.restore(&catalog, Target::Index(*index)) {
+            match self.restore(&tree, Target::Index(*index)) {
                 Ok((restored, _)) => {
                     assert_eq!(restored.hash.to_string(), *hash, "{restored:?}");
                     restores += 1;
@@ -78,13 +78,13 @@ impl Restores {
     ///
     /// Fails if the restore does.
     pub fn newest_index(&self) -> Result<u64, Error> {
-        let catalog = Catalog::load(&Store::open(&self.url())?)?;
-        Ok(self.restore(&catalog, Target::Newest)?.0.index)
+        let tree = TimelineTree::load(&Store::open(&self.url())?)?;
+        Ok(self.restore(&tree, Target::Newest)?.0.index)
     }
 
-    fn restore(&self, catalog: &Catalog, target: Target) -> Result<(Restored, Vec<u8>), Error> {
+    fn restore(&self, tree: &TimelineTree, target: Target) -> Result<(Restored, Vec<u8>), Error> {
         let file = self.dir.join("restored.db");
-        let restored = wallaby_archive::restore(catalog, None, target, &file, &mut |_| {})?;
+        let restored = wallaby_archive::restore(tree, None, target, &file, &mut |_| {})?;
         let bytes = fs::read(&file).expect("failed to read the restored file");
         fs::remove_file(&file).expect("failed to remove the restored file");
         Ok((restored, bytes))

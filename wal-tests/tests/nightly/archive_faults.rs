@@ -17,7 +17,7 @@ use wal_tests::scratch;
 use wal_tests::seed::seed;
 use wal_tests::subprocess::isolated_with;
 use wal_tests::third_party::{NO_PROXIES, Setup, sources};
-use wallaby_archive::{Catalog, Error, Folder, Name, Store, Target, Upload, restore};
+use wallaby_archive::{Error, Folder, Name, Store, Target, TimelineTree, Upload, restore};
 
 #[test]
 fn archive_restores_despite_store_faults() {
@@ -148,7 +148,7 @@ fn round_trip(store: &Store, objects: &[(Name, Vec<u8>)], expected: &[u8], file:
 
 fn restored(store: &Store, file: &Path) -> Result<Vec<u8>, Error> {
     restore(
-        &Catalog::load(store)?,
+        &TimelineTree::load(store)?,
         None,
         Target::Newest,
         file,

@@ -15,7 +15,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby_archive::{ArchiveKey, Catalog, Store, Target};
+use wallaby_archive::{ArchiveKey, Store, Target, TimelineTree};
 use wallaby_wal::CommitTime;
 
 /// The workload: schema changes, small and large writes, `VACUUM` and a load.
@@ -141,9 +141,9 @@ fn every_state_is_restorable_after_cluster_loss() {
 
     let store = Store::open(&url).unwrap();
     let store = store.with_key(Some(ArchiveKey::read(&key).unwrap()));
-    let catalog = Catalog::load(&store).unwrap();
+    let tree = TimelineTree::load(&store).unwrap();
     let expect = |target: Target, state: &State| {
-        let restored = wallaby_archive::restore(&catalog, None, target, &file, &mut |_| {});
+        let restored = wallaby_archive::restore(&tree, None, target, &file, &mut |_| {});
         let restored = restored.unwrap_or_else(|error| panic!("{target:?}: {error}"));
         assert!(
             fs::read(&file).unwrap() == state.snapshot.bytes,

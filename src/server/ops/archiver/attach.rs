@@ -1,7 +1,7 @@
 //! Decides whether a leader continues an existing timeline or starts a new one.
 
 use wallaby_archive::{
-    Branch, Catalog, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, timestamp,
+    Branch, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, TimelineTree, timestamp,
 };
 
 use super::context::{ArchiveError, Context};
@@ -26,16 +26,16 @@ pub(super) enum Previous {
 /// Starts a session. For a new timeline, also returns the frozen database of its first state.
 pub(super) fn attach(
     context: &Context,
-    catalog: &mut Catalog,
+    tree: &mut TimelineTree,
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
     let written = match previous {
         Previous::Detached(timeline) => Some(timeline),
         Previous::None | Previous::Deleted => None,
     };
-    if let Some(reserved) = find_reserved(context, catalog, written)? {
+    if let Some(reserved) = find_reserved(context, tree, written)? {
         reserved.store_anchor(context)?;
-        catalog.refresh()?;
+        tree.refresh()?;
     }
     let mut common = None;
     for is_confirmed in [false, true] {
@@ -43,7 +43,7 @@ pub(super) fn attach(
             // A deposed leader would mistake its successor's entries for a divergence.
             context.barrier()?;
         }
-        common = history::closest(context, catalog, written)?;
+        common = history::closest(context, tree, written)?;
         if let Some(Common {
             timeline,
             state,
@@ -58,19 +58,19 @@ pub(super) fn attach(
             return Ok((Session::resume(timeline, state, head.next)?, None));
         }
     }
-    start_timeline(context, catalog, common, previous)
+    start_timeline(context, tree, common, previous)
 }
 
 /// Finds a timeline that an earlier leader of this cluster has reserved, and may yet upload to.
 fn find_reserved(
     context: &Context,
-    catalog: &Catalog,
+    tree: &TimelineTree,
     written: Option<TimelineId>,
 ) -> Result<Option<Session>, ArchiveError> {
     let cluster = context.database.archiving().applied_state()?.cluster;
-    let eligible = catalog
+    let eligible = tree
         .timelines()
-        .filter(|timeline| catalog.is_eligible(timeline));
+        .filter(|timeline| tree.is_eligible(timeline));
     for timeline in eligible.rev() {
         let Some(state) = timeline
             .reserved_for()
@@ -81,7 +81,7 @@ fn find_reserved(
         // This node may not have applied the state yet.
         context.barrier()?;
         // If the cluster has archived elsewhere since, using the timeline would cause a conflict.
-        let is_current = history::closest(context, catalog, written)?.is_none_or(|common| {
+        let is_current = history::closest(context, tree, written)?.is_none_or(|common| {
             timeline.parent().is_some_and(|branch| {
                 branch.timeline == common.timeline.id() && branch.index >= common.state.data_index()
             })
@@ -96,7 +96,7 @@ fn find_reserved(
 
 fn start_timeline(
     context: &Context,
-    catalog: &Catalog,
+    tree: &TimelineTree,
     common: Option<Common<'_>>,
     previous: Previous,
 ) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
@@ -113,8 +113,7 @@ fn start_timeline(
     context.store_label()?;
     let (.., started_empty) = context.database.archiving().provenance()?;
     let settings = context.database.archiving().applied_state()?.settings;
-    let restored =
-        restored_from(catalog, &state).or_else(|| catalog.branch_of(settings.restored_from?));
+    let restored = restored_from(tree, &state).or_else(|| tree.branch_of(settings.restored_from?));
     let (mut reason, parent, starts_ahead) = match (common, restored) {
         (Some(common), _) => branch(context, &common, &state, previous)?,
         // The group may have been seeded from a survivor, whose data differs from the parent's.
@@ -123,7 +122,7 @@ fn start_timeline(
         }
         // The tag precedes the load, which may have failed.
         (None, Some(parent)) if !started_empty => {
-            let head = catalog
+            let head = tree
                 .choose(Some(parent.timeline))
                 .ok()
                 .and_then(|parent| parent.head?.state);
@@ -143,9 +142,9 @@ fn start_timeline(
         reason = Reason::Gap;
     }
     if matches!(reason, Reason::Gap | Reason::New) {
-        marks::record_loss(context, catalog)?;
+        marks::record_loss(context, tree)?;
     }
-    let store = catalog.create(&Record {
+    let store = tree.create(&Record {
         reason,
         parent,
         start_index: state.index,
@@ -199,8 +198,8 @@ fn branch(
     Ok((reason, Some(Branch { timeline, index }), starts_ahead))
 }
 
-fn restored_from(catalog: &Catalog, own: &State) -> Option<Branch> {
-    catalog.timelines().rev().find_map(|timeline| {
+fn restored_from(tree: &TimelineTree, own: &State) -> Option<Branch> {
+    tree.timelines().rev().find_map(|timeline| {
         let index = timeline.tagged(TagKind::Restored(own.cluster))?;
         let timeline = timeline.id();
         Some(Branch { timeline, index })

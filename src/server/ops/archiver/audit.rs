@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use wallaby_archive::{
-    Catalog, Defect, Depth, Mark, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId,
+    Defect, Depth, Mark, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId, TimelineTree,
     Window, timestamp,
 };
 
@@ -206,7 +206,7 @@ impl Integrity {
     ) -> Result<Option<Problem>, wallaby_archive::Error> {
         let id = progress.timeline;
         let index = progress.snapshot;
-        let mut catalog = Catalog::load(&context.store)?;
+        let mut tree = TimelineTree::load(&context.store)?;
         let store = context.store.on(id);
         if self.checked != Some((id, index)) {
             match PageFile::check(&store, Name::Snapshot(index)) {
@@ -234,19 +234,16 @@ impl Integrity {
         if *self.expired.get_or_insert((id, index)) != (id, index)
             || context.policy.schedule.is_on_demand
         {
-            expiry = wallaby_archive::expire(
-                &catalog,
-                catalog.choose(Some(id))?,
-                context.options.retention,
-            );
+            expiry =
+                wallaby_archive::expire(&tree, tree.choose(Some(id))?, context.options.retention);
             if expiry.is_ok() {
                 self.expired = self.checked;
             }
-            catalog.refresh()?;
+            tree.refresh()?;
         }
-        let timeline = catalog.choose(Some(id))?;
+        let timeline = tree.choose(Some(id))?;
         let started = Instant::now();
-        let mut windows = survey(&catalog, timeline, Depth::Listing)?;
+        let mut windows = survey(&tree, timeline, Depth::Listing)?;
         self.listing_duration = started.elapsed();
         let oldest = windows.iter().find_map(|window| window.spans.first());
         let times =
@@ -275,11 +272,11 @@ impl Integrity {
 
 /// Checks the recovery window, and requests a snapshot if the newest state needs one.
 fn survey(
-    catalog: &Catalog,
+    tree: &TimelineTree,
     timeline: &Timeline,
     depth: Depth,
 ) -> Result<Vec<Window>, wallaby_archive::Error> {
-    let windows = Window::of_lineage(catalog, timeline, depth)?;
+    let windows = Window::of_lineage(tree, timeline, depth)?;
     if let Some(own) = windows.last() {
         if let Some(defect) = own.defects.last().filter(|_| own.needs_snapshot()) {
             Tag::create(&timeline.store, defect.index, TagKind::SnapshotRequest)?;
@@ -342,19 +339,14 @@ fn verify_and_report(context: &Context, timeline: TimelineId) -> bool {
 
 /// Returns the restored index and the duration of the restore.
 fn verify(context: &Context, id: TimelineId) -> Result<(u64, Duration), ArchiveError> {
-    let catalog = Catalog::load(&context.store)?;
-    let windows = survey(&catalog, catalog.choose(Some(id))?, Depth::Content)?;
+    let tree = TimelineTree::load(&context.store)?;
+    let windows = survey(&tree, tree.choose(Some(id))?, Depth::Content)?;
     if let Some(defects) = describe(&windows) {
         return Err(wallaby_archive::Error::OutOfReach(defects).into());
     }
     let scratch = context.database.archiving().scratch()?;
-    let verified = wallaby_archive::verify(
-        &catalog,
-        Some(id),
-        Target::Newest,
-        scratch.path(),
-        &mut |_| {},
-    )?;
+    let verified =
+        wallaby_archive::verify(&tree, Some(id), Target::Newest, scratch.path(), &mut |_| {})?;
     context.store.record_verification()?;
     context.update_findings(|findings| findings.marks.remove(&Mark::damaged(&context.store)));
     Mark::Verified.create(&context.store)?;

@@ -3,7 +3,7 @@
 //! Cluster ids cannot decide whether two histories are the same: a copied data directory keeps the
 //! id, and `peers.json` recovery changes it. The comparison uses log positions and database hashes.
 
-use wallaby_archive::{Catalog, Folder, Name, State, Timeline, TimelineId, log};
+use wallaby_archive::{Folder, Name, State, Timeline, TimelineId, TimelineTree, log};
 
 use super::context::{ArchiveError, Context};
 
@@ -27,23 +27,23 @@ pub(super) struct Common<'a> {
 /// this leader was writing. Returns `None` if no timeline matches, or if the match is ambiguous.
 pub(super) fn closest<'a>(
     context: &Context,
-    catalog: &'a Catalog,
+    tree: &'a TimelineTree,
     previous: Option<TimelineId>,
 ) -> Result<Option<Common<'a>>, ArchiveError> {
     let mut found: Vec<Common<'_>> = Vec::new();
-    for timeline in catalog.timelines().rev() {
+    for timeline in tree.timelines().rev() {
         let first = || {
             timeline
                 .first_state()
-                .filter(|_| catalog.is_eligible(timeline))
+                .filter(|_| tree.is_eligible(timeline))
         };
         let Some(state) = timeline.head.and_then(|head| head.state.or_else(first)) else {
             continue;
         };
         let certainty = compare(context, &state)?;
         let is_known_ancestor = |common: &Common<'_>| {
-            let mut lineage = catalog.lineage(common.timeline).into_iter();
-            catalog.is_eligible(common.timeline)
+            let mut lineage = tree.lineage(common.timeline).into_iter();
+            tree.is_eligible(common.timeline)
                 && lineage.any(|(ancestor, _)| ancestor.id() == timeline.id())
         };
         if certainty != Match::No {
@@ -62,7 +62,7 @@ pub(super) fn closest<'a>(
         (
             confirmed_index,
             is_previous(common),
-            catalog.is_eligible(common.timeline),
+            tree.is_eligible(common.timeline),
             common.timeline.id(),
         )
     });
@@ -71,7 +71,7 @@ pub(super) fn closest<'a>(
         let mut others = found.iter().map(|common| common.timeline);
         best.certainty == Match::Yes
             || is_previous(best)
-            || others.all(|other| catalog.contains(best.timeline, other))
+            || others.all(|other| tree.contains(best.timeline, other))
     }))
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use wallaby_archive::{Catalog, Mark, timestamp};
+use wallaby_archive::{Mark, TimelineTree, timestamp};
 
 use super::context::{ArchiveError, Context};
 use wallaby_runtime::health::checks::{Check, Problem};
@@ -59,9 +59,9 @@ impl Context {
 
 /// Records that the store may have lost objects of the default database. The named databases
 /// would not notice that they have lost theirs too.
-pub(super) fn record_loss(context: &Context, catalog: &Catalog) -> Result<(), ArchiveError> {
+pub(super) fn record_loss(context: &Context, tree: &TimelineTree) -> Result<(), ArchiveError> {
     let settings = context.database.archiving().applied_state()?.settings;
-    if context.store.is_default() && settings.catalog.is_some() && loss_problem(catalog).is_none() {
+    if context.store.is_default() && settings.catalog.is_some() && loss_problem(tree).is_none() {
         Mark::Lost(timestamp::now().0).create(&context.store)?;
     }
     Ok(())
@@ -95,8 +95,8 @@ pub(super) fn follow_keys(context: &Context) -> Result<(), ArchiveError> {
 }
 
 /// Reports a problem until all databases have been reviewed after a loss.
-pub(super) fn loss_problem(catalog: &Catalog) -> Option<Problem> {
-    let mut marks = catalog.marks().iter();
+pub(super) fn loss_problem(tree: &TimelineTree) -> Option<Problem> {
+    let mut marks = tree.marks().iter();
     marks.any(|mark| matches!(mark, Mark::Lost(_) | Mark::Selected(_))).then(|| {
         Problem::critical(
             "the archive is new, has lost objects, or has other keys or timelines than before, and \

@@ -44,20 +44,20 @@ impl Root {
     /// databases would not notice what this one writes or deletes. Blocks.
     pub(super) fn check_authority(
         &self,
-    ) -> Result<wallaby_archive::Catalog, wallaby_archive::Error> {
-        let catalog = wallaby_archive::Catalog::load(&self.store)?;
+    ) -> Result<wallaby_archive::TimelineTree, wallaby_archive::Error> {
+        let tree = wallaby_archive::TimelineTree::load(&self.store)?;
         let id = self
             .default
             .get()
             .and_then(|default| default.monitor().health().archive?.timeline);
-        let own = catalog
+        let own = tree
             .timelines()
             .find(|timeline| Some(timeline.id().0) == id);
-        if own.is_some_and(|own| !catalog.is_eligible(own)) {
+        if own.is_some_and(|own| !tree.is_eligible(own)) {
             let reason = "another cluster was selected; give this one its own -archive URL";
             return Err(wallaby_archive::Error::OutOfReach(reason.to_owned()));
         }
-        Ok(catalog)
+        Ok(tree)
     }
 
     /// Also fails while two clusters compete for the archive, because either may be the clone.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use wallaby_archive::{Catalog, Mark, TagKind, Timeline, TimelineId};
+use wallaby_archive::{Mark, TagKind, Timeline, TimelineId, TimelineTree};
 
 use super::attach::{Previous, attach};
 use super::context::{ArchiveError, Context, Progress};
@@ -32,7 +32,7 @@ pub(super) struct Writer {
     pub(super) is_leading: bool,
     /// Whether the last probe has found that a restore would not return this cluster's data.
     has_conflict: bool,
-    catalog: Option<Catalog>,
+    tree: Option<TimelineTree>,
     leader_probes: IdleBackoff,
     follower_probes: IdleBackoff,
     session: Option<Session>,
@@ -59,7 +59,7 @@ impl Writer {
             is_origin: false,
             is_leading: false,
             has_conflict: false,
-            catalog: None,
+            tree: None,
             leader_probes: IdleBackoff::new(
                 interval.min(schedule.leader_probe_interval),
                 interval.min(LEADER_IDLE_INTERVAL),
@@ -104,7 +104,7 @@ impl Writer {
     }
 
     fn view(&self) -> Option<wallaby_host::ArchiveView> {
-        let mut timelines = self.catalog.as_ref()?.timelines();
+        let mut timelines = self.tree.as_ref()?.timelines();
         let oldest = timelines.find_map(|timeline| timeline.record.as_ref());
         Some(wallaby_host::ArchiveView {
             origin: oldest.map(|record| record.created_at.clone()),
@@ -129,9 +129,9 @@ impl Writer {
 
     /// Resolves a conflict in favour of this leader's timeline. Returns whether it has done so.
     pub(super) fn select_own(&self) -> bool {
-        let attached = self.catalog.as_ref().zip(self.session.as_ref());
-        attached.is_some_and(|(catalog, session)| {
-            self.has_conflict && catalog.select(session.store.timeline()).is_ok()
+        let attached = self.tree.as_ref().zip(self.session.as_ref());
+        attached.is_some_and(|(tree, session)| {
+            self.has_conflict && tree.select(session.store.timeline()).is_ok()
         })
     }
 
@@ -140,7 +140,7 @@ impl Writer {
         self.leader_probes.reset();
         if self.session.is_none() {
             // A refresh would keep the record of a timeline whose number was used again.
-            self.catalog = None;
+            self.tree = None;
             self.follower_probes.reset();
         }
     }
@@ -184,16 +184,16 @@ impl Writer {
 
     fn write(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {
         let context = &*self.context;
-        let (session, catalog) = match (&mut self.session, &mut self.catalog) {
-            (Some(session), Some(catalog)) => (session, catalog),
-            (session, catalog) => {
+        let (session, tree) = match (&mut self.session, &mut self.tree) {
+            (Some(session), Some(tree)) => (session, tree),
+            (session, tree) => {
                 let has_cluster_name = context.check_name()?;
-                let catalog = catalog.insert(Catalog::load(&context.store)?);
-                check_root(context, catalog)?;
-                if !has_cluster_name && catalog.is_empty() {
+                let tree = tree.insert(TimelineTree::load(&context.store)?);
+                check_root(context, tree)?;
+                if !has_cluster_name && tree.is_empty() {
                     context.claim_name()?;
                 }
-                let (attached, first_state) = attach(context, catalog, self.previous)?;
+                let (attached, first_state) = attach(context, tree, self.previous)?;
                 let session = session.insert(attached);
                 if !session.is_restorable() {
                     context.distrust();
@@ -205,27 +205,27 @@ impl Writer {
                 if let Some(snapshot) = first_state {
                     self.pages.start(context, session, snapshot, true)?;
                 }
-                (session, catalog)
+                (session, tree)
             }
         };
         session.append(context, None, watchdog)?;
         let id = session.store.timeline();
         if self.leader_probes.is_due(&context.database) {
             let has_cluster_name = context.check_name()?;
-            probe(context, catalog, session)?;
-            let problem = timeline_problem(catalog, catalog.choose(Some(id))?);
+            probe(context, tree, session)?;
+            let problem = timeline_problem(tree, tree.choose(Some(id))?);
             self.has_conflict = problem.is_some();
             if !self.has_conflict {
                 claim(context, has_cluster_name, self.is_origin)?;
             }
             self.is_origin = !self.has_conflict;
-            let requested = catalog.choose(Some(id))?.tagged(TagKind::SnapshotRequest);
+            let requested = tree.choose(Some(id))?.tagged(TagKind::SnapshotRequest);
             let has_work = requested >= session.snapshot
-                || catalog.marks().iter().any(|mark| *mark != Mark::Verified);
+                || tree.marks().iter().any(|mark| *mark != Mark::Verified);
             self.leader_probes.finish(problem.is_none() && !has_work);
-            report_probe(context, catalog, id, problem);
+            report_probe(context, tree, id, problem);
         }
-        let timeline = catalog.choose(Some(id))?;
+        let timeline = tree.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
         self.pages.poll(context, session, requested, watchdog)?;
         let is_restorable = session.is_restorable() && !self.has_conflict;
@@ -236,7 +236,7 @@ impl Writer {
             clock_skew: session.clock_skew,
             snapshot,
             is_snapshot_own: self.pages.stored_snapshot == Some(snapshot),
-            acknowledged: catalog
+            acknowledged: tree
                 .timelines()
                 .flat_map(|timeline| timeline.indexes(TagKind::Acknowledged))
                 .count(),
@@ -266,29 +266,27 @@ impl Writer {
             return Ok(());
         }
         self.context.check_name()?;
-        let catalog = match &mut self.catalog {
-            Some(catalog) => catalog.refresh().map(|()| catalog)?,
-            none => none.insert(Catalog::load(store)?),
+        let tree = match &mut self.tree {
+            Some(tree) => tree.refresh().map(|()| tree)?,
+            none => none.insert(TimelineTree::load(store)?),
         };
         // A directory that was copied to each node has the leader's timelines, but not their ends.
         let leader = database.monitor().health().archive;
         let latest = leader.and_then(|archive| Some(archive.recovery_window_us?.1));
         let announced_us = std::mem::replace(&mut self.announced_us, latest).min(latest);
-        let heads = catalog
-            .timelines()
-            .filter_map(|timeline| timeline.head?.state);
+        let heads = tree.timelines().filter_map(|timeline| timeline.head?.state);
         let seen_us = heads.map(|state| state.time.0).max();
         if seen_us.is_some() && seen_us < announced_us {
             return Err(ArchiveError::Unshared);
         }
         self.follower_probes.finish(seen_us >= latest);
         let is_on_demand = self.context.policy.schedule.is_on_demand;
-        let default = catalog.choose(None).ok().map(Timeline::id);
+        let default = tree.choose(None).ok().map(Timeline::id);
         let counts = |timeline: &&Timeline| {
             let has_snapshot = timeline.tagged(TagKind::WindowStart).is_some();
             !is_on_demand || (has_snapshot && default == Some(timeline.id()))
         };
-        let timelines = catalog.timelines().filter(counts);
+        let timelines = tree.timelines().filter(counts);
         let heads = timelines.filter_map(|timeline| timeline.head?.state);
         let own =
             heads.filter(|state| history::can_continue(&self.context, state).unwrap_or(false));
@@ -367,12 +365,12 @@ fn claim(
 
 /// Looks at the whole archive before a named database writes, unless that merely resumes. A new
 /// database has no object yet that would reveal a wrong key.
-fn check_root(context: &Context, catalog: &Catalog) -> Result<(), ArchiveError> {
+fn check_root(context: &Context, tree: &TimelineTree) -> Result<(), ArchiveError> {
     let Some(root) = &context.policy.root else {
         return Ok(());
     };
     let group = context.database.archiving().applied_state()?.cluster;
-    let end = catalog
+    let end = tree
         .choose(None)
         .ok()
         .and_then(|timeline| timeline.head?.state);
@@ -382,16 +380,16 @@ fn check_root(context: &Context, catalog: &Catalog) -> Result<(), ArchiveError> 
     Ok(())
 }
 
-fn report_probe(context: &Context, catalog: &Catalog, id: TimelineId, conflict: Option<Problem>) {
+fn report_probe(context: &Context, tree: &TimelineTree, id: TimelineId, conflict: Option<Problem>) {
     // In a conflict, the marks may be meant for the other cluster.
-    let own = conflict.is_none().then(|| catalog.marks().clone());
+    let own = conflict.is_none().then(|| tree.marks().clone());
     context.update_findings(|findings| {
         findings.marks = own.unwrap_or_default();
-        findings.is_selected = catalog.selected() == Some(id);
+        findings.is_selected = tree.selected() == Some(id);
     });
     // A cluster without named databases has nothing to review.
     let named = context.database.group().catalog();
-    let problem = conflict.or_else(|| named.and(marks::loss_problem(catalog)));
+    let problem = conflict.or_else(|| named.and(marks::loss_problem(tree)));
     context
         .database
         .monitor()
@@ -412,26 +410,26 @@ fn publish(context: &Context, session: &Session, progress: Option<Progress>) {
     });
 }
 
-/// Refreshes the catalog, and checks that the timeline still ends where the session left it. On an
+/// Refreshes the tree, and checks that the timeline still ends where the session left it. On an
 /// idle cluster this is also what detects an outage of the store.
 fn probe(
     context: &Context,
-    catalog: &mut Catalog,
+    tree: &mut TimelineTree,
     session: &mut Session,
 ) -> Result<(), ArchiveError> {
     let id = session.store.timeline();
     let is_listed = |timeline: &Timeline| {
         timeline.record.is_some() || timeline.tagged(TagKind::WindowStart).is_some()
     };
-    let was_listed = catalog.choose(Some(id)).is_ok_and(is_listed);
+    let was_listed = tree.choose(Some(id)).is_ok_and(is_listed);
     let is_stored = session.check_stored()?;
-    catalog.set_head(id, session.head());
-    catalog.refresh()?;
+    tree.set_head(id, session.head());
+    tree.refresh()?;
     if !is_stored {
         context.distrust();
-        marks::record_loss(context, catalog)?;
+        marks::record_loss(context, tree)?;
     }
-    match catalog.choose(Some(id)) {
+    match tree.choose(Some(id)) {
         Ok(timeline) if timeline.is_expired() => Err(ArchiveError::Deleted),
         Ok(timeline) if is_listed(timeline) || !was_listed => {
             let is_at_end = timeline
@@ -446,12 +444,12 @@ fn probe(
 }
 
 /// Reports a problem unless a restore without `--timeline` returns this cluster's data.
-fn timeline_problem(catalog: &Catalog, own: &Timeline) -> Option<Problem> {
+fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
     let id = own.id();
     let url = own.store.url();
-    let tips = catalog.tips();
+    let tips = tree.tips();
     let is_same = |other: &Timeline| {
-        other.head.is_some() && catalog.contains(own, other) && catalog.contains(other, own)
+        other.head.is_some() && tree.contains(own, other) && tree.contains(other, own)
     };
     let cause = match &*tips {
         [] => return None,

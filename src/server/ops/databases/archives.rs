@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use wallaby_archive::{
-    ArchiveKey, Catalog, ClusterName, Depth, Error, Mark, State, Store, Tag, TagKind, Target,
-    Timeline, TimelineId, Window, log, timestamp, windows_json,
+    ArchiveKey, ClusterName, Depth, Error, Mark, State, Store, Tag, TagKind, Target, Timeline,
+    TimelineId, TimelineTree, Window, log, timestamp, windows_json,
 };
 use wallaby_host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
 use wallaby_wal::{ClusterId, CommitTime};
@@ -55,17 +55,14 @@ impl Archives {
     /// Describes the timelines in the cluster's own archive. An ancestor of the default timeline
     /// ends at its branch point, as it does for a restore.
     pub(super) fn windows(&self, uuid: Option<DatabaseId>) -> Result<Option<Value>, Error> {
-        let Some(catalog) = timelines(self.own()?, uuid)? else {
+        let Some(tree) = timelines(self.own()?, uuid)? else {
             return Ok(self.own.as_ref().map(|_| json!([])));
         };
-        let mut windows = match catalog.choose(None) {
-            Ok(default) => Window::of_lineage(&catalog, default, Depth::Listing)?,
+        let mut windows = match tree.choose(None) {
+            Ok(default) => Window::of_lineage(&tree, default, Depth::Listing)?,
             Err(_) => Vec::new(),
         };
-        for timeline in catalog
-            .timelines()
-            .filter(|timeline| !timeline.is_expired())
-        {
+        for timeline in tree.timelines().filter(|timeline| !timeline.is_expired()) {
             if windows
                 .iter()
                 .all(|window| window.timeline != timeline.id())
@@ -74,7 +71,7 @@ impl Archives {
             }
         }
         windows.sort_by_key(|window| window.timeline);
-        Ok(Some(windows_json(&catalog, &windows)))
+        Ok(Some(windows_json(&tree, &windows)))
     }
 
     pub(super) fn examine(
@@ -82,13 +79,13 @@ impl Archives {
         uuid: DatabaseId,
         sought: &[Commit],
     ) -> Result<Option<ArchivedCopy>, Error> {
-        let Some(catalog) = timelines(self.own()?, Some(uuid))? else {
+        let Some(tree) = timelines(self.own()?, Some(uuid))? else {
             return Ok(None);
         };
-        let Some(id) = restorable(&catalog)? else {
+        let Some(id) = restorable(&tree)? else {
             return Ok(None);
         };
-        let timeline = catalog.choose(Some(id))?;
+        let timeline = tree.choose(Some(id))?;
         let corrupt =
             || Error::OutOfReach(format!("the end of timeline {id} is corrupt or missing"));
         let state = timeline
@@ -98,7 +95,7 @@ impl Archives {
         let end = last_commit(&state).ok_or_else(corrupt)?;
         let mut found = Vec::new();
         for commit in sought {
-            if *commit == end || has_commit(&catalog, timeline, *commit)? {
+            if *commit == end || has_commit(&tree, timeline, *commit)? {
                 found.push(*commit);
             }
         }
@@ -120,19 +117,19 @@ impl Archives {
         group: GroupId,
         path: &Path,
     ) -> Result<bool, Error> {
-        let Some(catalog) = timelines(self.own()?, Some(DatabaseId::CATALOG))? else {
+        let Some(tree) = timelines(self.own()?, Some(DatabaseId::CATALOG))? else {
             return Ok(false);
         };
         let mut earlier = Vec::new();
-        for timeline in catalog.timelines() {
+        for timeline in tree.timelines() {
             if writer(timeline).is_some_and(|writer| writer != group) && timeline.had_snapshot()? {
-                earlier.push((catalog.is_eligible(timeline), timeline.id()));
+                earlier.push((tree.is_eligible(timeline), timeline.id()));
             }
         }
         let Some((_, id)) = earlier.into_iter().max() else {
             return Ok(false);
         };
-        match wallaby_archive::restore(&catalog, Some(id), Target::Newest, path, &mut |_| {}) {
+        match wallaby_archive::restore(&tree, Some(id), Target::Newest, path, &mut |_| {}) {
             Err(error) if error.is_defect() || matches!(error, Error::OutOfReach(_)) => {
                 tracing::warn!(%error, "the archived catalog is unusable; repeat recent deletions");
                 Ok(false)
@@ -154,10 +151,10 @@ impl Archives {
         applied: &AppliedState,
         time: CommitTime,
     ) -> Result<bool, Error> {
-        let Some(catalog) = timelines(self.own()?, None)? else {
+        let Some(tree) = timelines(self.own()?, None)? else {
             return Ok(false);
         };
-        let timeline = catalog.choose(None)?;
+        let timeline = tree.choose(None)?;
         let commit = applied.data.map_or(0, |commit| commit.index);
         let end = timeline.head.and_then(|head| head.state);
         let end = end.filter(|state| state.cluster == applied.cluster);
@@ -174,9 +171,8 @@ impl Archives {
         let Some(own) = self.own()? else {
             return Ok(true);
         };
-        let catalog = timelines(Some(own.clone()), Some(DatabaseId::CATALOG))?;
-        Ok(catalog.as_ref().map_or(Ok(None), restorable)?.is_none()
-            || Mark::Renamed.exists(&own)?)
+        let tree = timelines(Some(own.clone()), Some(DatabaseId::CATALOG))?;
+        Ok(tree.as_ref().map_or(Ok(None), restorable)?.is_none() || Mark::Renamed.exists(&own)?)
     }
 
     /// The databases of the archive from which the catalog is restored. A copy that recovers its
@@ -220,7 +216,7 @@ impl Archives {
             let Some(store) = open(self)?.map(|store| store.database(&uuid.to_string())) else {
                 continue;
             };
-            for timeline in Catalog::load(&store)?.timelines() {
+            for timeline in TimelineTree::load(&store)?.timelines() {
                 if timeline.had_snapshot()? {
                     return Ok(store.label()?.and_then(|name| name.parse().ok()));
                 }
@@ -264,28 +260,28 @@ fn with_name(store: Store, name: Option<&ClusterName>) -> Result<Store, Error> {
 }
 
 /// The timelines of a named database or of the default one, unless none has an object.
-fn timelines(root: Option<Store>, uuid: Option<DatabaseId>) -> Result<Option<Catalog>, Error> {
+fn timelines(root: Option<Store>, uuid: Option<DatabaseId>) -> Result<Option<TimelineTree>, Error> {
     let store = match (root, uuid) {
         (None, _) => return Ok(None),
         (Some(root), None) => root,
         (Some(root), Some(uuid)) => root.database(&uuid.to_string()),
     };
-    Ok(Some(Catalog::load(&store.cached())?).filter(|catalog| !catalog.tips().is_empty()))
+    Ok(Some(TimelineTree::load(&store.cached())?).filter(|tree| !tree.tips().is_empty()))
 }
 
 fn restore(
-    catalog: Option<&Catalog>,
+    tree: Option<&TimelineTree>,
     request: &Download,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Option<Downloaded>, Error> {
-    let Some((catalog, id)) = catalog.zip(catalog.map_or(Ok(None), restorable)?) else {
+    let Some((tree, id)) = tree.zip(tree.map_or(Ok(None), restorable)?) else {
         return Ok(None);
     };
     let time = request.at.map(timestamp::of);
     let target = time.map_or(Target::Newest, Target::Time);
     let target = request.index.map_or(target, Target::Index);
-    let restored = wallaby_archive::restore(catalog, Some(id), target, &request.path, progress)?;
-    let url = catalog.choose(Some(id))?.store.url();
+    let restored = wallaby_archive::restore(tree, Some(id), target, &request.path, progress)?;
+    let url = tree.choose(Some(id))?.store.url();
     let warnings = restored.warnings;
     let last_commit = timestamp::text(restored.time);
     tracing::info!(
@@ -294,7 +290,7 @@ fn restore(
         ?warnings,
         "downloaded an archived database"
     );
-    let settings = Some(catalog.with_origin(restored.settings));
+    let settings = Some(tree.with_origin(restored.settings));
     Ok(Some(Downloaded { settings }))
 }
 
@@ -308,8 +304,8 @@ fn last_commit(state: &State) -> Option<Commit> {
 }
 
 /// Whether the history of `newest` provably has `commit`.
-fn has_commit(catalog: &Catalog, newest: &Timeline, commit: Commit) -> Result<bool, Error> {
-    for (timeline, end) in catalog.lineage(newest) {
+fn has_commit(tree: &TimelineTree, newest: &Timeline, commit: Commit) -> Result<bool, Error> {
+    for (timeline, end) in tree.lineage(newest) {
         if writer(timeline) != Some(commit.group()) || commit.index() > end {
             continue;
         }
@@ -326,8 +322,8 @@ fn has_commit(catalog: &Catalog, newest: &Timeline, commit: Commit) -> Result<bo
 }
 
 /// The default timeline or, if that was lost during its first upload, its nearest ancestor.
-fn restorable(catalog: &Catalog) -> Result<Option<TimelineId>, Error> {
-    for (timeline, _) in catalog.lineage(catalog.choose(None)?) {
+fn restorable(tree: &TimelineTree) -> Result<Option<TimelineId>, Error> {
+    for (timeline, _) in tree.lineage(tree.choose(None)?) {
         if timeline.had_snapshot()? {
             return Ok(Some(timeline.id()));
         }
@@ -337,13 +333,13 @@ fn restorable(catalog: &Catalog) -> Result<Option<TimelineId>, Error> {
 
 /// Makes the timeline of `group` a child of the default one. The tag has no effect if the group
 /// never archives. A failure must not prevent recovery; the group's settings name the parent too.
-fn record_successor(catalog: Result<Option<Catalog>, Error>, group: GroupId) {
-    let tag = |catalog: Catalog| {
-        let parent = catalog.choose(None)?;
+fn record_successor(tree: Result<Option<TimelineTree>, Error>, group: GroupId) {
+    let tag = |tree: TimelineTree| {
+        let parent = tree.choose(None)?;
         let index = parent.head.map_or(0, |head| head.data_index());
         Tag::create(&parent.store, index, TagKind::Restored(ClusterId(group.0)))
     };
-    if let Err(error) = catalog.and_then(|catalog| catalog.map_or(Ok(()), tag)) {
+    if let Err(error) = tree.and_then(|tree| tree.map_or(Ok(()), tag)) {
         tracing::warn!(%error, "cannot record the recovery of a database in the archive");
     }
 }

@@ -9,8 +9,8 @@ use rusqlite::ffi;
 use rusqlite::types::ValueRef;
 use wallaby_mutants::Bug;
 
-use super::catalog::{SchemaCatalog, Table};
 use super::record::{RecordWriter, ResetReason};
+use super::schema_copy::{SchemaCopy, Table};
 use super::spool::{CaptureLimits, RowSpool};
 use crate::failure::Failure;
 
@@ -107,9 +107,9 @@ pub(crate) type Image<'a, 'v> = (
 
 impl Recorder {
     /// Starts the recording of a transaction.
-    pub(super) fn begin(&mut self, catalog: Arc<SchemaCatalog>) -> &mut Recording {
+    pub(super) fn begin(&mut self, schema: Arc<SchemaCopy>) -> &mut Recording {
         let spool = RowSpool::new(&self.dir, self.limits);
-        let recording = Recording::new(catalog, spool, self.limits.change_bytes_max);
+        let recording = Recording::new(schema, spool, self.limits.change_bytes_max);
         self.deleted_bytes_surplus = 0;
         self.transaction.insert(recording)
     }
@@ -130,7 +130,7 @@ impl Recorder {
         let before = bytes(self);
         let weight = if new.is_none() { 1 } else { -2 };
         self.write(|recording| {
-            match recording.state.catalog.table(table) {
+            match recording.state.schema.table(table) {
                 Some(Some(table)) => return recording.row(&Arc::clone(table), old, new),
                 // The statement that creates a virtual table also fills its shadow tables.
                 None if !recording.is_changing_schema => {
@@ -208,14 +208,14 @@ pub(super) struct Recording {
     pub(super) is_undivided: bool,
     /// Whether a reset already covers whatever happens next.
     pub(super) is_paused: bool,
-    /// Whether the running statement may create tables that the catalog does not know yet.
+    /// Whether the running statement may create tables that the copy of the schema lacks.
     pub(super) is_changing_schema: bool,
 }
 
 /// The part of a recording that a rollback restores.
 #[derive(Clone, Debug)]
 pub(super) struct State {
-    pub(super) catalog: Arc<SchemaCatalog>,
+    pub(super) schema: Arc<SchemaCopy>,
     /// Whether the next change is the first of a client's transaction.
     pub(super) starts_transaction: bool,
     /// Why some changes are missing. The transaction must not commit.
@@ -230,18 +230,14 @@ struct Savepoint {
 }
 
 impl Recording {
-    pub(super) fn new(
-        catalog: Arc<SchemaCatalog>,
-        spool: RowSpool,
-        change_bytes_max: usize,
-    ) -> Self {
+    pub(super) fn new(schema: Arc<SchemaCopy>, spool: RowSpool, change_bytes_max: usize) -> Self {
         Self {
             spool,
             tables: Vec::new(),
             change_bytes_max,
             savepoints: Vec::new(),
             state: State {
-                catalog,
+                schema,
                 starts_transaction: true,
                 failure: None,
             },

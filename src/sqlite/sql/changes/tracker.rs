@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, ffi};
 
-use super::catalog::{SchemaCatalog, Table, borrow};
 use super::record::{RecordWriter, ResetReason};
 use super::recorder::{Capture, Recording};
+use super::schema_copy::{SchemaCopy, Table, borrow};
 use crate::failure::Failure;
 use crate::raw::{self, Prepared};
 use crate::schema::{each_row, identifier, prepare, strings};
@@ -23,7 +23,7 @@ pub(crate) struct Tracker {
     /// Set while the hooks are installed.
     statements: Option<Statements>,
     /// A schema that has been committed, but perhaps not the latest one.
-    catalog: Arc<SchemaCatalog>,
+    schema: Arc<SchemaCopy>,
     /// While this is set, nothing is recorded, so each commit is a reset.
     pub(crate) is_suspended: bool,
 }
@@ -50,7 +50,7 @@ impl Tracker {
 
     /// Makes the next transaction read the schema, whatever its cookie.
     pub(crate) fn forget_schema(&mut self) {
-        self.catalog = Arc::default();
+        self.schema = Arc::default();
     }
 
     /// Installs or removes the hooks if the setting has changed.
@@ -84,10 +84,10 @@ impl Tracker {
             return Ok(());
         };
         let version = statements.schema_version()?;
-        if self.catalog.version != Some(version) {
-            self.catalog = Arc::new(self.catalog.reload(connection, version)?);
+        if self.schema.version != Some(version) {
+            self.schema = Arc::new(self.schema.reload(connection, version)?);
         }
-        self.capture.recorder().begin(Arc::clone(&self.catalog));
+        self.capture.recorder().begin(Arc::clone(&self.schema));
         if connection.is_autocommit() {
             return Ok(());
         }
@@ -143,7 +143,7 @@ impl Tracker {
         }
         // Only a VACUUM runs outside a transaction.
         self.begin(connection)?;
-        let tables = self.catalog.renumbered_by_vacuum(connection)?;
+        let tables = self.schema.renumbered_by_vacuum(connection)?;
         if !tables.is_empty() {
             self.with(|transaction| {
                 RecordWriter::reset(transaction.output(), ResetReason::Vacuum, &tables);
@@ -157,11 +157,11 @@ impl Tracker {
         if connection.is_autocommit() {
             return self.discard();
         }
-        let catalog = self.with(|transaction| {
+        let schema = self.with(|transaction| {
             std::mem::take(&mut transaction.is_changing_schema)
-                .then(|| Arc::clone(&transaction.state.catalog))
+                .then(|| Arc::clone(&transaction.state.schema))
         });
-        if let Some(before) = catalog.flatten()
+        if let Some(before) = schema.flatten()
             && let Err(failure) = self.record_schema_change(connection, statement, &before)
         {
             self.capture.recorder().write(|_| Err(failure));
@@ -172,7 +172,7 @@ impl Tracker {
         &mut self,
         connection: &Connection,
         statement: &Prepared,
-        before: &SchemaCatalog,
+        before: &SchemaCopy,
     ) -> Result<(), Failure> {
         let version = self.statements.as_mut().map(Statements::schema_version);
         let Some(version) = version
@@ -183,7 +183,7 @@ impl Tracker {
         };
         let after = Arc::new(before.reload(connection, version)?);
         let difference = after.difference(before);
-        self.with(|transaction| transaction.state.catalog = after);
+        self.with(|transaction| transaction.state.schema = after);
         let Some(difference) = difference else {
             return Ok(());
         };

@@ -11,7 +11,7 @@ use wal_tests::mount::Mount;
 use wal_tests::process::run;
 use wal_tests::stalling_disk::{Calls, Stall};
 use wal_tests::{databases, marked, scratch};
-use wallaby_archive::{Catalog, Store, Target};
+use wallaby_archive::{Store, Target, TimelineTree};
 
 use super::{Node, assert_contains, client, sqlite3};
 
@@ -112,9 +112,9 @@ fn assert_archive_has_only(
     [old, new]: [&Snapshot; 2],
 ) {
     let restore = |index| {
-        let catalog = Catalog::load(&Store::open(url)?)?;
+        let tree = TimelineTree::load(&Store::open(url)?)?;
         let restored =
-            wallaby_archive::restore(&catalog, None, Target::Index(index), file, &mut |_| {})?;
+            wallaby_archive::restore(&tree, None, Target::Index(index), file, &mut |_| {})?;
         let bytes = fs::read(file).unwrap();
         fs::remove_file(file).unwrap();
         Ok::<_, wallaby_archive::Error>((restored.hash.to_string(), bytes))

@@ -100,7 +100,7 @@ impl Object {
 
 /// The schema at one version, without SQLite's internal objects.
 #[derive(Debug, Default)]
-pub(super) struct SchemaCatalog {
+pub(super) struct SchemaCopy {
     /// SQLite's schema cookie, or `None` if nothing has been read yet.
     pub(super) version: Option<i64>,
     /// Tables, views and indexes by name.
@@ -117,10 +117,10 @@ pub(super) struct Difference {
     pub(super) created: Option<(String, Option<Arc<Table>>)>,
 }
 
-impl SchemaCatalog {
+impl SchemaCopy {
     /// Reads the current schema. Objects that are unchanged since `self` are reused.
     pub(super) fn reload(&self, connection: &Connection, version: i64) -> Result<Self, Failure> {
-        let mut catalog = Self {
+        let mut schema = Self {
             version: Some(version),
             ..Self::default()
         };
@@ -133,8 +133,8 @@ impl SchemaCatalog {
             }
             let kind = kind_of(&kind, &sql);
             let (old, new) = match kind {
-                ObjectKind::Trigger => (&self.triggers, &mut catalog.triggers),
-                _ => (&self.objects, &mut catalog.objects),
+                ObjectKind::Trigger => (&self.triggers, &mut schema.triggers),
+                _ => (&self.objects, &mut schema.objects),
             };
             let object = match old.get(&name).filter(|old| old.sql == sql) {
                 // A shadow table becomes an ordinary one if a load omits its virtual table.
@@ -155,7 +155,7 @@ impl SchemaCatalog {
             new.insert(name, object);
             Ok(())
         })?;
-        Ok(catalog)
+        Ok(schema)
     }
 
     /// Returns `None` for an unknown name, and `Some(None)` if its rows are not captured.

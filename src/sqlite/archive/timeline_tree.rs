@@ -18,27 +18,27 @@ use crate::store::Store;
 use crate::tag::{Tag, TagKind};
 use crate::timeline::{Branch, RECORD_SUFFIX, Record, Timeline};
 
-/// The timelines of an archive, as of the last [`Catalog::refresh`].
-pub struct Catalog {
+/// The timelines of an archive, as of the last [`TimelineTree::refresh`].
+pub struct TimelineTree {
     store: Store,
     timelines: BTreeMap<TimelineId, Timeline>,
     marks: BTreeSet<Mark>,
 }
 
-impl Catalog {
-    /// Reads the catalog, and the end of each timeline.
+impl TimelineTree {
+    /// Reads the folder `timelines/`, and the end of each timeline.
     ///
     /// # Errors
     ///
-    /// Fails in the same cases as [`Catalog::refresh`].
+    /// Fails in the same cases as [`TimelineTree::refresh`].
     pub fn load(store: &Store) -> Result<Self, Error> {
-        let mut catalog = Self {
+        let mut tree = Self {
             store: store.clone(),
             timelines: BTreeMap::new(),
             marks: BTreeSet::new(),
         };
-        catalog.refresh()?;
-        Ok(catalog)
+        tree.refresh()?;
+        Ok(tree)
     }
 
     /// Picks up new timelines, tags and log objects.
@@ -48,7 +48,7 @@ impl Catalog {
     /// Returns [`Error::Store`] if a request to the store fails, and [`Error::Key`] if the end of a
     /// candidate for the default timeline does not match the encryption key.
     pub fn refresh(&mut self) -> Result<(), Error> {
-        let files = self.store.list_catalog()?;
+        let files = self.store.list_timelines_folder()?;
         let tags: Vec<Tag> = files.iter().filter_map(|file| Tag::parse(file)).collect();
         let numbers = files
             .iter()
@@ -112,7 +112,7 @@ impl Catalog {
         }
     }
 
-    /// The marks of the whole archive, if this is the catalog of its default database.
+    /// The marks of the whole archive, if this is the tree of its default database.
     #[must_use]
     pub const fn marks(&self) -> &BTreeSet<Mark> {
         &self.marks
@@ -239,7 +239,7 @@ impl Catalog {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Exists`] if another writer has created the timeline since this catalog was
+    /// Returns [`Error::Exists`] if another writer has created the timeline since this tree was
     /// read, and [`Error::Store`] if the upload fails.
     pub fn create(&self, record: &Record) -> Result<Store, Error> {
         let store = self.store.on(TimelineId(self.newest().0.saturating_add(1)));
