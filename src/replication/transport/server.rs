@@ -119,11 +119,11 @@ pub(super) async fn accept(endpoint: Arc<EndpointState>, handler: Arc<dyn Handle
             incoming.refuse();
             continue;
         };
-        let session = Session {
+        let acceptor = Acceptor {
             endpoint: endpoint.clone(),
             handler: handler.clone(),
         };
-        tokio::spawn(session.run(incoming, permit));
+        tokio::spawn(acceptor.run(incoming, permit));
     }
 }
 
@@ -136,12 +136,12 @@ enum HandshakeError {
 }
 
 /// Serves one accepted connection.
-struct Session {
+struct Acceptor {
     endpoint: Arc<EndpointState>,
     handler: Arc<dyn Handler>,
 }
 
-impl Session {
+impl Acceptor {
     async fn run(self, incoming: quinn::Incoming, _permit: OwnedSemaphorePermit) {
         let addr: Arc<str> = incoming.remote_address().to_string().into();
         let limit = self.endpoint.connect_timeout;

@@ -8,12 +8,13 @@
 //! | `context` | what the tasks share |
 //! | `writer` | one step of archiving, and the checks `archive` and `archive_timeline` |
 //! | `attach`, `history` | choosing the timeline to continue, or starting a new one |
-//! | `session`, `page_upload` | uploading log objects and page files |
+//! | `attachment`, `page_upload` | uploading log objects and page files |
 //! | `audit` | retention, and the checks `archive_integrity` and `archive_verification` |
 //! | `marks` | damage and losses that are recorded in the archive, for all databases |
 //! | `lag` | the age of the oldest unarchived commit, and the check `clock` |
 
 mod attach;
+mod attachment;
 mod audit;
 mod context;
 mod driver;
@@ -23,7 +24,6 @@ pub(crate) mod limits;
 mod marks;
 mod page_upload;
 pub(crate) mod policy;
-mod session;
 mod writer;
 
 use std::sync::Arc;

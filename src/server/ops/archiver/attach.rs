@@ -4,31 +4,31 @@ use wallaby_archive::{
     Branch, EmbeddedAnchor, Reason, Record, State, TagKind, TimelineId, TimelineTree, timestamp,
 };
 
+use super::attachment::Attachment;
 use super::context::{ArchiveError, Context};
 use super::history::{self, Common, Match};
 use super::marks;
-use super::session::Session;
 use wallaby_replica::SnapshotReader;
 use wallaby_runtime::status::counters::NodeCounter;
 
-/// What happened to this leader's previous session.
+/// What happened to this leader's previous attachment.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) enum Previous {
     /// The node has just become the leader.
     #[default]
     None,
-    /// The session on this timeline could not continue.
+    /// The attachment on this timeline could not continue.
     Detached(TimelineId),
     /// The timeline disappeared from the store.
     Deleted,
 }
 
-/// Starts a session. For a new timeline, also returns the frozen database of its first state.
+/// Starts an attachment. For a new timeline, also returns the frozen database of its first state.
 pub(super) fn attach(
     context: &Context,
     tree: &mut TimelineTree,
     previous: Previous,
-) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
+) -> Result<(Attachment, Option<SnapshotReader>), ArchiveError> {
     let written = match previous {
         Previous::Detached(timeline) => Some(timeline),
         Previous::None | Previous::Deleted => None,
@@ -55,7 +55,7 @@ pub(super) fn attach(
             && history::can_continue(context, &state)?
         {
             tracing::info!(timeline = %timeline.id(), index = state.index, "archiving resumed");
-            return Ok((Session::resume(timeline, state, head.next)?, None));
+            return Ok((Attachment::resume(timeline, state, head.next)?, None));
         }
     }
     start_timeline(context, tree, common, previous)
@@ -66,7 +66,7 @@ fn find_reserved(
     context: &Context,
     tree: &TimelineTree,
     written: Option<TimelineId>,
-) -> Result<Option<Session>, ArchiveError> {
+) -> Result<Option<Attachment>, ArchiveError> {
     let cluster = context.database.archiving().applied_state()?.cluster;
     let eligible = tree
         .timelines()
@@ -88,7 +88,7 @@ fn find_reserved(
         });
         // A presumed match could make a clone the successor of production.
         if is_current && history::compare(context, &state)? == Match::Yes {
-            return Ok(Some(Session::start(timeline.store.clone(), state)));
+            return Ok(Some(Attachment::start(timeline.store.clone(), state)));
         }
     }
     Ok(None)
@@ -99,7 +99,7 @@ fn start_timeline(
     tree: &TimelineTree,
     common: Option<Common<'_>>,
     previous: Previous,
-) -> Result<(Session, Option<SnapshotReader>), ArchiveError> {
+) -> Result<(Attachment, Option<SnapshotReader>), ArchiveError> {
     let archived = context.database.monitor().status().archive;
     let has_vanished = previous == Previous::Deleted
         || (common.is_none() && archived.is_some_and(|archived| archived.index > 0));
@@ -165,7 +165,7 @@ fn start_timeline(
     }
     let timeline = store.timeline();
     tracing::info!(%timeline, ?reason, index = state.index, "started a new archive timeline");
-    Ok((Session::start(store, state), Some(snapshot)))
+    Ok((Attachment::start(store, state), Some(snapshot)))
 }
 
 /// Returns the reason for a new timeline, its branch point, and whether it starts ahead of that.

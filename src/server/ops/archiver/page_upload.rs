@@ -16,20 +16,20 @@ use futures_util::future::{Either, select};
 use tokio::sync::watch;
 use wallaby_archive::{Name, PageFile, Tag, TagKind};
 
+use super::attachment::Attachment;
 use super::context::{ArchiveError, Context};
 use super::limits::SMALL_BYTES;
-use super::session::Session;
 use wallaby_replica::files::Manifest;
 use wallaby_replica::{Scratch, SnapshotReader};
 use wallaby_runtime::health::reported::Watchdog;
 use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_wal::PageNumber;
 
-/// The page file upload in progress, and the outcome of the previous one. Outlives sessions.
+/// The page file upload in progress, and the outcome of the previous one. Outlives attachments.
 #[derive(Default)]
 pub(super) struct PageUploads {
     running: Option<JoinHandle<Outcome>>,
-    /// Whether the session that started the running upload has ended.
+    /// Whether the attachment that started the running upload has ended.
     pub(super) is_orphaned: bool,
     needs_staging: bool,
     /// The part of the copy that was made before a revocation.
@@ -60,47 +60,48 @@ impl PageUploads {
     pub(super) fn poll(
         &mut self,
         context: &Context,
-        session: &mut Session,
+        attachment: &mut Attachment,
         requested: Option<u64>,
         watchdog: &Watchdog,
     ) -> Result<(), ArchiveError> {
-        self.collect(context, session)?;
+        self.collect(context, attachment)?;
         let is_backing_off = self
             .failure
             .as_ref()
             .is_some_and(|(_, at)| at.elapsed() < RETRY_DELAY);
         // A load would revoke the frozen state, and its pages may yet be removed.
-        let can_wait = session.is_restorable() && context.database.restoring().has_trailing_pages();
+        let can_wait =
+            attachment.is_restorable() && context.database.restoring().has_trailing_pages();
         if self.running.is_some() || is_backing_off || can_wait {
             return Ok(());
         }
         let is_snapshot =
-            self.needs_staging || session.is_snapshot_due(&context.options, requested);
+            self.needs_staging || attachment.is_snapshot_due(&context.options, requested);
         let interval = match self.failure {
             Some(_) => Duration::ZERO,
-            None if session.inherited >= context.policy.schedule.inherited_objects_max => {
+            None if attachment.inherited >= context.policy.schedule.inherited_objects_max => {
                 Duration::ZERO
             }
             None => context.options.incremental_interval,
         };
-        if !is_snapshot && !session.is_incremental_due(interval) {
+        if !is_snapshot && !attachment.is_incremental_due(interval) {
             self.failure = None;
             return Ok(());
         }
         // Objects are never overwritten, so an idle database needs a new index for a new snapshot.
-        if is_snapshot && Some(session.state.index) <= requested.max(session.snapshot) {
+        if is_snapshot && Some(attachment.state.index) <= requested.max(attachment.snapshot) {
             context.barrier()?;
         }
         let (snapshot, state) = context.freeze()?;
-        session.append(context, Some(state.index), watchdog)?;
+        attachment.append(context, Some(state.index), watchdog)?;
         // The archived log ends within a chunked transaction. The page file waits for its end.
-        if state.index != session.state.index {
+        if state.index != attachment.state.index {
             return Ok(());
         }
-        if state.hash != session.state.hash {
+        if state.hash != attachment.state.hash {
             return Err(ArchiveError::Detached);
         }
-        self.start(context, session, snapshot, is_snapshot)
+        self.start(context, attachment, snapshot, is_snapshot)
     }
 
     pub(super) const fn is_running(&self) -> bool {
@@ -121,16 +122,20 @@ impl PageUploads {
         self.staged = None;
     }
 
-    fn collect(&mut self, context: &Context, session: &mut Session) -> Result<(), ArchiveError> {
+    fn collect(
+        &mut self,
+        context: &Context,
+        attachment: &mut Attachment,
+    ) -> Result<(), ArchiveError> {
         let Some(thread) = self.running.take_if(|thread| thread.is_finished()) else {
             return Ok(());
         };
         match thread.join().expect("the upload thread does not panic") {
-            // A new session reads from the archive which pages are still to be uploaded.
+            // A new attachment reads from the archive which pages are still to be uploaded.
             Outcome::Stored(_) if self.is_orphaned => return Err(ArchiveError::Detached),
             Outcome::Stored(name) => {
                 self.failure = None;
-                session.finish_page_file(name);
+                attachment.finish_page_file(name);
                 if let Name::Snapshot(index) = name {
                     self.stored_snapshot = Some(index);
                 }
@@ -147,22 +152,22 @@ impl PageUploads {
         Ok(())
     }
 
-    /// Uploads a page file at the session's index, unless an upload is running.
+    /// Uploads a page file at the attachment's index, unless an upload is running.
     pub(super) fn start(
         &mut self,
         context: &Context,
-        session: &mut Session,
+        attachment: &mut Attachment,
         snapshot: SnapshotReader,
         is_snapshot: bool,
     ) -> Result<(), ArchiveError> {
         if self.running.is_some() {
             return Ok(());
         }
-        if is_snapshot && !session.is_new {
+        if is_snapshot && !attachment.is_new {
             // The snapshot may be needed because the store has lost objects.
             context.store_label()?;
         }
-        let (name, changed) = session.begin_page_file(context, is_snapshot)?;
+        let (name, changed) = attachment.begin_page_file(context, is_snapshot)?;
         let staged = self.take_staged(context);
         let Manifest {
             page_size,
@@ -173,10 +178,10 @@ impl PageUploads {
             name,
             page_size,
             page_count,
-            time: session.state.time,
+            time: attachment.state.time,
         };
-        let store = session.store.clone();
-        let is_first = session.is_new;
+        let store = attachment.store.clone();
+        let is_first = attachment.is_new;
         let directory = context.database.config().data_dir.clone();
         let limits = Arc::clone(&context.policy.limits);
         let runtime = context.runtime.clone();

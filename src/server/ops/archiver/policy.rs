@@ -87,7 +87,7 @@ pub(crate) struct Schedule {
     pub(super) audit_retry: Duration,
     /// The longest delay of the first verification.
     pub(super) verify_delay_max: Duration,
-    /// A page file is due at once if earlier sessions have left this many log objects after it.
+    /// A page file is due at once if earlier attachments have left this many log objects after it.
     pub(super) inherited_objects_max: usize,
 }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, SystemTime};
 use wallaby_archive::{Mark, TagKind, Timeline, TimelineId, TimelineTree};
 
 use super::attach::{Previous, attach};
+use super::attachment::Attachment;
 use super::context::{ArchiveError, Context, Progress};
 use super::page_upload::PageUploads;
-use super::session::Session;
 use super::{history, marks};
 use crate::idle_backoff::IdleBackoff;
 use wallaby_runtime::health::checks::{Check, Problem};
@@ -35,14 +35,14 @@ pub(super) struct Writer {
     tree: Option<TimelineTree>,
     leader_probes: IdleBackoff,
     follower_probes: IdleBackoff,
-    session: Option<Session>,
+    attachment: Option<Attachment>,
     previous: Previous,
     pages: PageUploads,
     /// Whether the keys must still be compared with those of the node's last run.
     must_follow_keys: bool,
     /// Whether the archive is inside the data directory. It is looked up together with the keys.
     is_misplaced: bool,
-    /// Whether this session has recorded the archive's origin, and has seen no conflict since.
+    /// Whether this attachment has recorded the archive's origin, and has seen no conflict since.
     is_origin: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
     announced_us: Option<u64>,
@@ -68,7 +68,7 @@ impl Writer {
                 schedule.follower_probe_interval,
                 FOLLOWER_IDLE_INTERVAL,
             ),
-            session: None,
+            attachment: None,
             previous: Previous::None,
             pages: PageUploads::default(),
             announced_us: None,
@@ -129,16 +129,16 @@ impl Writer {
 
     /// Resolves a conflict in favour of this leader's timeline. Returns whether it has done so.
     pub(super) fn select_own(&self) -> bool {
-        let attached = self.tree.as_ref().zip(self.session.as_ref());
-        attached.is_some_and(|(tree, session)| {
-            self.has_conflict && tree.select(session.store.timeline()).is_ok()
+        let attached = self.tree.as_ref().zip(self.attachment.as_ref());
+        attached.is_some_and(|(tree, attachment)| {
+            self.has_conflict && tree.select(attachment.store.timeline()).is_ok()
         })
     }
 
     /// Makes the next step read the tags again.
     pub(super) fn probe_next(&mut self) {
         self.leader_probes.reset();
-        if self.session.is_none() {
+        if self.attachment.is_none() {
             // A refresh would keep the record of a timeline whose number was used again.
             self.tree = None;
             self.follower_probes.reset();
@@ -156,7 +156,7 @@ impl Writer {
         result
     }
 
-    /// Ends the session if the result shows that its view of the timeline is out of date.
+    /// Ends the attachment if the result shows that its view of the timeline is out of date.
     fn detach_after(&mut self, result: &Result<(), ArchiveError>) -> bool {
         self.previous = match result {
             Err(ArchiveError::Deleted) => Previous::Deleted,
@@ -164,29 +164,29 @@ impl Writer {
                 ArchiveError::Detached | ArchiveError::Store(wallaby_archive::Error::Exists(_)),
             ) => {
                 let timeline = self
-                    .session
+                    .attachment
                     .as_ref()
-                    .map(|session| session.store.timeline());
+                    .map(|attachment| attachment.store.timeline());
                 timeline.map_or(self.previous, Previous::Detached)
             }
             Err(ArchiveError::Store(wallaby_archive::Error::OtherCluster { .. })) => {
                 // Without progress, the audit leaves the archive alone too.
-                (self.session, *self.context.progress.lock()) = (None, None);
+                (self.attachment, *self.context.progress.lock()) = (None, None);
                 self.context.distrust();
                 return false;
             }
             _ => return false,
         };
-        self.session = None;
+        self.attachment = None;
         self.context.distrust();
         true
     }
 
     fn write(&mut self, watchdog: &Watchdog) -> Result<(), ArchiveError> {
         let context = &*self.context;
-        let (session, tree) = match (&mut self.session, &mut self.tree) {
-            (Some(session), Some(tree)) => (session, tree),
-            (session, tree) => {
+        let (attachment, tree) = match (&mut self.attachment, &mut self.tree) {
+            (Some(attachment), Some(tree)) => (attachment, tree),
+            (attachment, tree) => {
                 let has_cluster_name = context.check_name()?;
                 let tree = tree.insert(TimelineTree::load(&context.store)?);
                 check_root(context, tree)?;
@@ -194,8 +194,8 @@ impl Writer {
                     context.claim_name()?;
                 }
                 let (attached, first_state) = attach(context, tree, self.previous)?;
-                let session = session.insert(attached);
-                if !session.is_restorable() {
+                let attachment = attachment.insert(attached);
+                if !attachment.is_restorable() {
                     context.distrust();
                 }
                 self.is_origin = false;
@@ -203,16 +203,16 @@ impl Writer {
                 self.leader_probes.reset();
                 self.follower_probes.reset();
                 if let Some(snapshot) = first_state {
-                    self.pages.start(context, session, snapshot, true)?;
+                    self.pages.start(context, attachment, snapshot, true)?;
                 }
-                (session, tree)
+                (attachment, tree)
             }
         };
-        session.append(context, None, watchdog)?;
-        let id = session.store.timeline();
+        attachment.append(context, None, watchdog)?;
+        let id = attachment.store.timeline();
         if self.leader_probes.is_due(&context.database) {
             let has_cluster_name = context.check_name()?;
-            probe(context, tree, session)?;
+            probe(context, tree, attachment)?;
             let problem = timeline_problem(tree, tree.choose(Some(id))?);
             self.has_conflict = problem.is_some();
             if !self.has_conflict {
@@ -220,20 +220,20 @@ impl Writer {
             }
             self.is_origin = !self.has_conflict;
             let requested = tree.choose(Some(id))?.tagged(TagKind::SnapshotRequest);
-            let has_work = requested >= session.snapshot
+            let has_work = requested >= attachment.snapshot
                 || tree.marks().iter().any(|mark| *mark != Mark::Verified);
             self.leader_probes.finish(problem.is_none() && !has_work);
             report_probe(context, tree, id, problem);
         }
         let timeline = tree.choose(Some(id))?;
         let requested = timeline.tagged(TagKind::SnapshotRequest);
-        self.pages.poll(context, session, requested, watchdog)?;
-        let is_restorable = session.is_restorable() && !self.has_conflict;
-        let progress = session.snapshot.map(|snapshot| Progress {
+        self.pages.poll(context, attachment, requested, watchdog)?;
+        let is_restorable = attachment.is_restorable() && !self.has_conflict;
+        let progress = attachment.snapshot.map(|snapshot| Progress {
             timeline: id,
-            state: session.state,
+            state: attachment.state,
             is_restorable,
-            clock_skew: session.clock_skew,
+            clock_skew: attachment.clock_skew,
             snapshot,
             is_snapshot_own: self.pages.stored_snapshot == Some(snapshot),
             acknowledged: tree
@@ -241,7 +241,7 @@ impl Writer {
                 .flat_map(|timeline| timeline.indexes(TagKind::Acknowledged))
                 .count(),
         });
-        publish(context, session, progress);
+        publish(context, attachment, progress);
         Ok(())
     }
 
@@ -252,7 +252,7 @@ impl Writer {
             progress,
             ..
         } = &*self.context;
-        self.session = None;
+        self.attachment = None;
         self.previous = Previous::None;
         self.pages.discard();
         self.context
@@ -397,33 +397,33 @@ fn report_probe(context: &Context, tree: &TimelineTree, id: TimelineId, conflict
 }
 
 /// Tells the other tasks and the status how far a leader's step has got.
-fn publish(context: &Context, session: &Session, progress: Option<Progress>) {
+fn publish(context: &Context, attachment: &Attachment, progress: Option<Progress>) {
     *context.progress.lock() = progress;
     let is_restorable = progress.is_some_and(|progress| progress.is_restorable);
     let archiving = context.database.archiving();
     archiving.update_archive_status(|status| {
-        status.timeline = Some(session.store.timeline().0);
+        status.timeline = Some(attachment.store.timeline().0);
         // A database may sleep once this index says that it can be restored.
         let is_early = context.policy.schedule.is_on_demand && !is_restorable;
-        status.index = if is_early { 0 } else { session.state.index };
-        status.complete_at = session.snapshot.map(|_| SystemTime::now());
+        status.index = if is_early { 0 } else { attachment.state.index };
+        status.complete_at = attachment.snapshot.map(|_| SystemTime::now());
     });
 }
 
-/// Refreshes the tree, and checks that the timeline still ends where the session left it. On an
+/// Refreshes the tree, and checks that the timeline still ends where the attachment left it. On an
 /// idle cluster this is also what detects an outage of the store.
 fn probe(
     context: &Context,
     tree: &mut TimelineTree,
-    session: &mut Session,
+    attachment: &mut Attachment,
 ) -> Result<(), ArchiveError> {
-    let id = session.store.timeline();
+    let id = attachment.store.timeline();
     let is_listed = |timeline: &Timeline| {
         timeline.record.is_some() || timeline.tagged(TagKind::WindowStart).is_some()
     };
     let was_listed = tree.choose(Some(id)).is_ok_and(is_listed);
-    let is_stored = session.check_stored()?;
-    tree.set_head(id, session.head());
+    let is_stored = attachment.check_stored()?;
+    tree.set_head(id, attachment.head());
     tree.refresh()?;
     if !is_stored {
         context.distrust();
@@ -434,7 +434,7 @@ fn probe(
         Ok(timeline) if is_listed(timeline) || !was_listed => {
             let is_at_end = timeline
                 .head
-                .is_none_or(|head| head.index == session.state.index);
+                .is_none_or(|head| head.index == attachment.state.index);
             (is_stored && is_at_end)
                 .then_some(())
                 .ok_or(ArchiveError::Detached)

@@ -15,25 +15,25 @@ use wallaby_runtime::health::reported::Watchdog;
 use wallaby_runtime::status::counters::NodeCounter;
 
 /// The end of the timeline that this node writes.
-pub(super) struct Session {
+pub(super) struct Attachment {
     pub(super) store: Store,
     /// The state at the end of the archived log.
     pub(super) state: State,
     /// The index of the newest snapshot.
     pub(super) snapshot: Option<u64>,
-    /// Whether this session created the timeline and has not stored a snapshot yet.
+    /// Whether this attachment created the timeline and has not stored a snapshot yet.
     pub(super) is_new: bool,
     /// The difference between this node's clock and the store's, at the last upload.
     pub(super) clock_skew: Duration,
-    /// The log objects of earlier sessions that no page file covers.
+    /// The log objects of earlier attachments that no page file covers.
     pub(super) inherited: usize,
-    /// When this session uploaded `last`, by this node's clock.
+    /// When this attachment uploaded `last`, by this node's clock.
     uploaded_at: Option<SystemTime>,
     /// The log object of the last upload attempt.
     attempted: Option<Name>,
     /// The sequence number of the next log object.
     sequence: u64,
-    /// The last log object, unless a page file had superseded it before this session began.
+    /// The last log object, unless a page file had superseded it before this attachment began.
     last: Option<Name>,
     /// The page file that the next incremental one builds on; `None` if a snapshot is needed.
     base: Option<u64>,
@@ -46,7 +46,7 @@ pub(super) struct Session {
     snapshot_age: (Duration, Instant),
 }
 
-impl Session {
+impl Attachment {
     /// Starts on a timeline that has no objects yet.
     pub(super) fn start(store: Store, state: State) -> Self {
         Self {
@@ -74,14 +74,14 @@ impl Session {
         state: State,
         next: Name,
     ) -> Result<Self, ArchiveError> {
-        let mut session = Self::start(timeline.store.clone(), state);
-        session.is_new = false;
+        let mut attachment = Self::start(timeline.store.clone(), state);
+        attachment.is_new = false;
         if let Name::Log { sequence, .. } = next {
-            session.sequence = sequence;
+            attachment.sequence = sequence;
         }
-        match session.read_page_files() {
+        match attachment.read_page_files() {
             Err(error) if !error.is_defect() => Err(error.into()),
-            _ => Ok(session),
+            _ => Ok(attachment),
         }
     }
 
@@ -116,7 +116,7 @@ impl Session {
         Ok(())
     }
 
-    /// Whether a snapshot and an unbroken log lead to the session's state.
+    /// Whether a snapshot and an unbroken log lead to the attachment's state.
     pub(super) const fn is_restorable(&self) -> bool {
         self.base.is_some()
     }
@@ -259,7 +259,7 @@ impl Session {
         }
     }
 
-    /// Records that the page file of [`Session::begin_page_file`] has been stored.
+    /// Records that the page file of [`Attachment::begin_page_file`] has been stored.
     pub(super) fn finish_page_file(&mut self, name: Name) {
         self.base = Some(name.end());
         self.inherited = 0;
