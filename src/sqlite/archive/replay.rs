@@ -10,7 +10,7 @@ use wallaby_wal::{Delta, DeltaHeader, FenceDecision, Position};
 use crate::batch::Batch;
 use crate::error::{Error, catch_defect};
 use crate::name::{Folder, Name, TimelineId};
-use crate::rebuilt_file::RebuiltFile;
+use crate::restored_file::RestoredFile;
 use crate::state::State;
 use crate::store::Store;
 use crate::target::SEE_LIST;
@@ -30,7 +30,7 @@ pub(crate) struct Replay<'a> {
 
 /// A database whose hash matches its state.
 pub(crate) struct Database {
-    pub(crate) pages: RebuiltFile,
+    pub(crate) pages: RestoredFile,
     pub(crate) state: State,
     /// The chunks of an incomplete transaction. They may exceed memory, so they are read again.
     staged: Vec<(Name, Position)>,
@@ -55,7 +55,7 @@ impl Replay<'_> {
         {
             Some(name) => {
                 let loaded =
-                    Database::load(store, name, RebuiltFile::new(self.file)?, self.progress);
+                    Database::load(store, name, RestoredFile::new(self.file)?, self.progress);
                 let Some(database) = self.exclude_on_defect(store, name, loaded)? else {
                     return Ok(None);
                 };
@@ -173,7 +173,7 @@ impl Database {
     fn load(
         store: &Store,
         name: Name,
-        mut pages: RebuiltFile,
+        mut pages: RestoredFile,
         progress: &mut dyn FnMut(&str),
     ) -> Result<Self, Error> {
         let state = log::state_at(store, name.end())?;

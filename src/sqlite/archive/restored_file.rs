@@ -15,7 +15,7 @@ use crate::page_file;
 use crate::store::Store;
 
 /// A database in a temporary file, which gets its final name only after its hash is verified.
-pub(crate) struct RebuiltFile {
+pub(crate) struct RestoredFile {
     file: NamedTempFile,
     hashes: PageHashes,
     /// Buffered consecutive pages. One write per page would dominate the duration of a restore.
@@ -23,7 +23,7 @@ pub(crate) struct RebuiltFile {
     run_offset: u64,
 }
 
-impl RebuiltFile {
+impl RestoredFile {
     /// Creates an empty database in the directory of `destination`.
     pub(crate) fn new(destination: &Path) -> Result<Self, Error> {
         let directory = match destination.parent() {
