@@ -13,7 +13,7 @@ use crate::feed::log_page::PageRequest;
 use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
-use crate::replica::active_requests::ActiveRequestsQuery;
+use crate::instance::active_requests::ActiveRequestsQuery;
 use wallaby_consensus::cluster::join_auth::HasUsersRequest;
 use wallaby_consensus::cluster::recent::{EventsRequest, SamplesRequest};
 use wallaby_consensus::cluster::remains::RemainsRequest;

@@ -22,7 +22,7 @@
 //! | `scrub`, `maintenance` | verifies the files; checkpoints, and purges the log |
 //! | `loads` | validates and commits uploads |
 //! | `health` | evaluates the health checks |
-//! | `replica` | one opening of the database, composed of all the above |
+//! | `instance` | the `Replica` of one opening, composed of all the above |
 //! | `slot` | opens, reopens and closes the replica, and serves its peers |
 //! | `database` | the operations of clients and operators |
 //! | `decoders` | entry points for the fuzz targets |
@@ -36,6 +36,7 @@ mod forwarding;
 mod genesis;
 mod handover;
 mod health;
+mod instance;
 mod intended_size;
 mod loads;
 mod maintenance;
@@ -43,7 +44,6 @@ mod mount_registry;
 mod mounts;
 mod own_queries;
 mod reads;
-mod replica;
 mod restore;
 mod scrub;
 mod settings_leader;

@@ -7,7 +7,7 @@ use super::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::{ForwardedRequest, Operation};
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
-use crate::replica::Replica;
+use crate::instance::Replica;
 use crate::slot::Slot;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;

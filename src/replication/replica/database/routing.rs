@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
-use crate::replica::Replica;
+use crate::instance::Replica;
 use crate::slot::Slot;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::{LeaderError, RequestError};

@@ -7,7 +7,7 @@ use prometheus_client::metrics::histogram::Histogram;
 
 use super::read_index::{READINESS, read_index};
 use crate::feed::retention::RetainedLog;
-use crate::replica::Replica;
+use crate::instance::Replica;
 use crate::slot::Slot;
 use wallaby_pages::StartLock;
 use wallaby_runtime::requests::RequestError;

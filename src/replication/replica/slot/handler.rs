@@ -16,8 +16,8 @@ use crate::forwarding::messages::{
 use crate::forwarding::peer_error::PeerError;
 use crate::forwarding::stream as forward_stream;
 use crate::forwarding::stream::ForwardStream;
-use crate::replica::Replica;
-use crate::replica::active_requests::report_active_requests;
+use crate::instance::Replica;
+use crate::instance::active_requests::report_active_requests;
 use wallaby_consensus::cluster::join_auth::HasUsersRequest;
 use wallaby_consensus::cluster::lost_quorum;
 use wallaby_consensus::cluster::recent::{SamplesRequest, serve_events};

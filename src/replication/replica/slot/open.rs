@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::handler::PeerHandler;
 use super::state::SlotState;
 use super::{Slot, supervisor};
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_consensus::cluster::relocation;
 use wallaby_consensus::members::membership::BootstrapAction;
 use wallaby_raft_log::log::Files;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::health::PanicGuard;
 
 /// Holds a replica while it is open.

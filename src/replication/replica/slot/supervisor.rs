@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::Slot;
 use super::open::{open_replica, recover_files, recover_when_space_available};
 use super::state::SlotState;
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_store::disk::space::BlockedOperation;

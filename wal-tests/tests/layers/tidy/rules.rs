@@ -24,7 +24,7 @@ const REPLICA_LAYERS: [&str; 21] = [
     "maintenance",
     "loads",
     "health",
-    "replica",
+    "instance",
     "slot",
     "database",
     "decoders",
@@ -341,13 +341,11 @@ pub(crate) fn watches(source: &Source) -> Vec<String> {
         let value = value.and_then(|rest| rest.split_once(" = "));
         value.is_some_and(|(_, value)| value.ends_with(".borrow();") && !value.starts_with('*'))
     });
-    let in_node = ["parts", "replica", "slot", "database"]
-        .iter()
-        .any(|layer| {
-            source
-                .path
-                .starts_with(&format!("src/replication/replica/{layer}/"))
-        });
+    let in_node = ["instance", "slot", "database"].iter().any(|layer| {
+        source
+            .path
+            .starts_with(&format!("src/replication/replica/{layer}/"))
+    });
     let path = &source.path;
     let findings = kept.filter(|_| in_node);
     findings

@@ -25,7 +25,7 @@ use crate::database::routing::{NoLeaderPolicy, route_to_leader};
 use crate::forwarding::messages::ReadPurpose;
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{ReplayRequest, SessionOperation, SessionReply};
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::auth::SessionLevel;
 use wallaby_runtime::peers::message;
 use wallaby_runtime::requests::RequestError;

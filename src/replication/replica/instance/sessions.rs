@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::forwarding::messages::{ForwardedRequest, Operation, OperationResult};
 use crate::forwarding::router::Route;
 use crate::forwarding::session::{SessionOperation, SessionReply};
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::requests::LeaderError;

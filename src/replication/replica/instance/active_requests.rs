@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_pages::Tenant;
 use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Credentials, Permission, UserDatabases};

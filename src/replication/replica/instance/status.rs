@@ -3,7 +3,7 @@
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::status::{MemberRole, NodeStatus};
 use wallaby_sql::Readers;
 

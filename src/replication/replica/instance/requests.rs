@@ -15,8 +15,8 @@ use crate::forwarding::messages::{
 use crate::forwarding::peer_error::PeerError;
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::router::Route;
+use crate::instance::Replica;
 use crate::reads::{ReadAt, ReadIndexKey, ReadIndexRunner};
-use crate::replica::Replica;
 use wallaby_raft_log::{log_id_of, position_of};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use crate::replica::Replica;
+use crate::instance::Replica;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::transaction::lost;
 use wallaby_store::writer_thread::Job;

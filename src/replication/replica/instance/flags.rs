@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::forwarding::messages::{ForwardedRequest, Operation, SettingsRequest};
-use crate::replica::Replica;
+use crate::instance::Replica;
 use crate::settings_leader::WRITE_TIMEOUT;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::requests::{LeaderError, RequestError};
