@@ -17,7 +17,7 @@ use wallaby_replica::files::Manifest;
 use wallaby_transport::{Endpoint, EndpointOptions, Priority, Security, VersionRange};
 use wallaby_wal::{ClusterId, DatabaseHash, PageCount, PageSize, Position};
 
-/// Request and stream kinds; see `api/call.rs`.
+/// Request and stream kinds; see `runtime/peers/call.rs`.
 const VOTE: u8 = 1;
 const PRE_VOTE: u8 = 2;
 const TRANSFER: u8 = 3;
