@@ -158,7 +158,7 @@ fn exit_status<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
 
 /// Prints a usage error, and returns exit status 2.
 fn usage_error(error: &dyn std::fmt::Display) -> ExitCode {
-    let text = format!("wallaby: {error}\nSee `wallaby -help`.");
+    let text = format!("wallaby: {error}\nSee `wallaby --help`.");
     output::diagnose(text, &json!({ "error": error.to_string() }));
     ExitCode::from(2)
 }

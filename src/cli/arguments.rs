@@ -21,13 +21,13 @@ pub(crate) enum ArgumentError {
     #[error("no command follows `--`; name the command, or omit `--`")]
     EmptyCommand,
     /// A flag that needs a value is the last argument.
-    #[error("flag needs an argument: -{0}")]
+    #[error("flag needs an argument: --{0}")]
     NoValue(String),
     /// A flag is not valid UTF-8.
     #[error("flag is not valid UTF-8: {0}")]
     NotUtf8(String),
     /// The subcommand has no such flag.
-    #[error("unknown flag -{name} for `wallaby {command}`{}", suggestion(nearest))]
+    #[error("unknown flag --{name} for `wallaby {command}`{}", suggestion(nearest))]
     UnknownFlag {
         /// The subcommand.
         command: String,
@@ -127,13 +127,13 @@ pub(crate) fn asks_for_json(arguments: &[OsString]) -> bool {
     flags.filter_map(json_value).last().unwrap_or(false)
 }
 
-/// The arguments other than `-json`.
+/// The arguments other than `--json`.
 pub(crate) fn without_json(arguments: &[OsString]) -> Vec<OsString> {
     let others = arguments.iter().filter(|each| json_value(each).is_none());
     others.cloned().collect()
 }
 
-/// Moves a leading `-json` behind the command, which would otherwise be taken for a data directory.
+/// Moves a leading `--json` behind the command, which would otherwise be taken for a data directory.
 pub(crate) fn put_command_first(arguments: &mut [OsString], program: &clap::Command) {
     let first = arguments.iter().position(|each| json_value(each).is_none());
     let Some(first) = first else { return };
@@ -143,7 +143,7 @@ pub(crate) fn put_command_first(arguments: &mut [OsString], program: &clap::Comm
     }
 }
 
-/// The value of the argument if it is a valid `-json` flag.
+/// The value of the argument if it is a valid `--json` flag.
 fn json_value(argument: &OsString) -> Option<bool> {
     let flag = argument.to_str()?.strip_prefix('-')?;
     match flag.trim_start_matches('-').strip_prefix("json")? {
@@ -243,7 +243,7 @@ fn edit_distance(from: &str, to: &str) -> usize {
 fn suggestion(nearest: &Option<String>) -> String {
     nearest
         .as_ref()
-        .map_or_else(String::new, |known| format!("; did you mean -{known}?"))
+        .map_or_else(String::new, |known| format!("; did you mean --{known}?"))
 }
 
 #[cfg(test)]
@@ -329,22 +329,22 @@ mod tests {
 
     #[test]
     fn unknown_flag_gets_a_suggestion() {
-        let message = "unknown flag -raft-adr for `wallaby serve`; did you mean -raft-addr?";
+        let message = "unknown flag --raft-adr for `wallaby serve`; did you mean --raft-addr?";
         check(&["-raft-adr", "x", "data"], Err(message));
         check(&["-raft-adr=x", "data"], Err(message));
         check(
             &["demo", "--onse"],
-            Err("unknown flag -onse for `wallaby demo`; did you mean -once?"),
+            Err("unknown flag --onse for `wallaby demo`; did you mean --once?"),
         );
         check(
             &["-zzzzzzzzzzzzzz", "data"],
-            Err("unknown flag -zzzzzzzzzzzzzz for `wallaby serve`"),
+            Err("unknown flag --zzzzzzzzzzzzzz for `wallaby serve`"),
         );
     }
 
     #[test]
     fn rejects_missing_value() {
-        check(&["-node-id"], Err("flag needs an argument: -node-id"));
+        check(&["-node-id"], Err("flag needs an argument: --node-id"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads the configuration files of `-auto-backup` and `-auto-restore`, in rqlite's JSON format.
+//! Reads the configuration files of `--auto-backup` and `--auto-restore`, in rqlite's JSON format.
 //!
 //! `$NAME` and `${NAME}` expand to environment variables.
 //!
@@ -64,7 +64,7 @@ pub(crate) enum RestoreFrom {
     BackupStore(BackupAddress, bool),
 }
 
-/// Reads the file of `-auto-backup`.
+/// Reads the file of `--auto-backup`.
 ///
 /// # Errors
 ///
@@ -86,7 +86,7 @@ pub(crate) fn backup(path: &Path) -> Result<AutoBackupOptions, ConfigError> {
     })
 }
 
-/// Interprets the value of `-auto-restore`: an archive URL, a backup, or a configuration file.
+/// Interprets the value of `--auto-restore`: an archive URL, a backup, or a configuration file.
 ///
 /// # Errors
 ///

@@ -15,7 +15,7 @@ pub(crate) struct CdcFlags {
     #[arg(long, value_name = "URL|FILE")]
     cdc_config: Option<String>,
     /// How long changes are retained for consumers of /db/changes, such as 90m or 7d, within
-    /// -cdc-max-backlog. A size, such as 512MiB, retains that much Raft log regardless of its age.
+    /// --cdc-max-backlog. A size, such as 512MiB, retains that much Raft log regardless of its age.
     #[arg(long, value_name = "DURATION|SIZE", default_value = "24h",
         value_parser = parse_retention)]
     cdc_retention: Retention,
@@ -26,7 +26,7 @@ pub(crate) struct CdcFlags {
     cdc_max_backlog: Option<u64>,
 }
 
-/// The value of `-cdc-retention` is invalid.
+/// The value of `--cdc-retention` is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("`{0}` is neither a duration such as 90m, 24h or 7d, nor a size of at least 1MiB")]
 struct RetentionError(String);
@@ -61,7 +61,7 @@ impl CdcFlags {
         })
     }
 
-    /// Parses `-cdc-config`, and reads the files that it names.
+    /// Parses `--cdc-config`, and reads the files that it names.
     pub(crate) fn webhook(&self, is_voter: bool) -> Result<Option<WebhookOptions>, ConfigError> {
         if self.config().is_some() && !is_voter {
             let rule = "CDC cannot be enabled on non-voting nodes";

@@ -34,10 +34,10 @@ pub(crate) struct ServeConfig {
     pub(crate) http: HttpConfig,
     /// How queued writes are batched.
     pub(crate) queue: QueueOptions,
-    /// The `-join` targets given as HTTP or HTTPS URLs. They are resolved to Raft addresses at
+    /// The `--join` targets given as HTTP or HTTPS URLs. They are resolved to Raft addresses at
     /// startup.
     pub(crate) join_http: Vec<String>,
-    /// Peer discovery, the alternative to `-join`.
+    /// Peer discovery, the alternative to `--join`.
     pub(crate) discovery: Option<DiscoveryOptions>,
     /// The archive, automatic backups and automatic restore.
     pub(crate) stores: StoreConfig,
@@ -147,7 +147,7 @@ fn take_ignored(flags: &mut ServeFlags) -> Vec<IgnoredFlag> {
     ignored.extend(heartbeat.map(|_| IgnoredFlag {
         flag: "raft-heartbeat-timeout",
         reason: "here it is the interval between heartbeats, which must be at most half of \
-                 -raft-election-timeout; use that flag for the time until a failover",
+                 --raft-election-timeout; use that flag for the time until a failover",
     }));
     ignored
 }
@@ -244,8 +244,8 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
         return Err(ConfigError::Conflict("HTTP and Raft addresses must differ"));
     }
     for (protocol, addr, flag) in [
-        ("HTTP", http_adv, "http-addr or -http-adv-addr"),
-        ("Raft", raft_adv, "raft-addr or -raft-adv-addr"),
+        ("HTTP", http_adv, "http-addr or --http-adv-addr"),
+        ("Raft", raft_adv, "raft-addr or --raft-adv-addr"),
     ] {
         let host = addr
             .rsplit_once(':')
@@ -272,8 +272,9 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
             .collect();
         if !resolved.iter().all(|addr| addr.ip().is_loopback()) {
             return Err(ConfigError::Conflict(
-                "a non-loopback Raft address needs -cluster-key FILE (create one with `wallaby \
-                 keygen`), or -node-cert and -node-key, or -insecure-cluster on a trusted network",
+                "a non-loopback Raft address needs --cluster-key FILE (create one with `wallaby \
+                 keygen`), or --node-cert and --node-key, or --insecure-cluster on a trusted \
+                 network",
             ));
         }
     }
@@ -334,7 +335,7 @@ fn check_timeouts(flags: &ServeFlags) -> Result<(), ConfigError> {
     check("raft-election-timeout", election, 50, 600_000)
 }
 
-/// Splits the `-join` targets into Raft addresses and HTTP URLs.
+/// Splits the `--join` targets into Raft addresses and HTTP URLs.
 fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), ConfigError> {
     let own = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
     let mut raft = Vec::new();
@@ -370,13 +371,13 @@ fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), Config
     let has_no_peers = raft.len() + http.len() == 0 && !flags.discovery.is_enabled();
     if flags.bootstrap_expect > 1 && has_no_peers {
         return Err(ConfigError::Conflict(
-            "-bootstrap-expect needs -join with the nodes' addresses, or -disco-mode",
+            "--bootstrap-expect needs --join with the nodes' addresses, or --disco-mode",
         ));
     }
     if flags.bootstrap_expect > 0 && !http.is_empty() {
         // A URL is resolved only until one responds, but a bootstrap needs all addresses.
         return Err(ConfigError::Conflict(
-            "with -bootstrap-expect, -join takes Raft addresses only",
+            "with --bootstrap-expect, --join takes Raft addresses only",
         ));
     }
     Ok((raft, http))
@@ -465,7 +466,7 @@ mod tests {
         );
         assert_rejected(
             &["--http-addr=localhost", "data"],
-            "-http-addr: localhost is not of the form",
+            "--http-addr: localhost is not of the form",
         );
         assert_rejected(
             &["--http-addr=localhost:0", "data"],
@@ -477,20 +478,20 @@ mod tests {
         );
         assert_rejected(
             &["--http-addr=0.0.0.0:4001", "data"],
-            "advertised HTTP address is not routable (0.0.0.0), specify it via -http-addr or \
-             -http-adv-addr",
+            "advertised HTTP address is not routable (0.0.0.0), specify it via --http-addr or \
+             --http-adv-addr",
         );
         assert_rejected(
             &["--raft-addr=[::]:4002", "data"],
-            "advertised Raft address is not routable (::), specify it via -raft-addr or \
-             -raft-adv-addr",
+            "advertised Raft address is not routable (::), specify it via --raft-addr or \
+             --raft-adv-addr",
         );
     }
 
     #[test]
     fn exposed_raft_port_requires_key_or_opt_out() {
         let open = "--raft-addr=192.0.2.1:4002";
-        assert_rejected(&[open, "data"], "needs -cluster-key FILE");
+        assert_rejected(&[open, "data"], "needs --cluster-key FILE");
         assert!(config(&[open, "--insecure-cluster", "data"]).is_ok());
         assert!(config(&[open, "--cluster-key=key", "data"]).is_ok());
         assert!(config(&[open, "--node-cert=c", "--node-key=k", "data"]).is_ok());
@@ -520,7 +521,7 @@ mod tests {
         );
         assert_rejected(
             &["--bootstrap-expect=3", "data"],
-            "-bootstrap-expect needs -join",
+            "--bootstrap-expect needs --join",
         );
         assert_rejected(
             &["--bootstrap-expect=3", "--join=http://a:1", "data"],
@@ -530,22 +531,22 @@ mod tests {
 
     #[test]
     fn rejects_incomplete_http_security_flags() {
-        let pair = "either both -http-cert and -http-key must be set, or neither";
+        let pair = "either both --http-cert and --http-key must be set, or neither";
         assert_rejected(&["--http-cert=c", "data"], pair);
         assert_rejected(&["--http-key=k", "data"], pair);
         let both = ["--http-cert=c", "--http-key=k"];
         let with = |more: &'static str| [&both[..], &[more, "data"]].concat();
-        assert_rejected(&with("--http-verify-client"), "needs -http-ca-cert");
+        assert_rejected(&with("--http-verify-client"), "needs --http-ca-cert");
         assert_rejected(
             &with("--http-verify-common-name=n"),
-            "needs -http-verify-client",
+            "needs --http-verify-client",
         );
         assert_rejected(
             &["--http-verify-client", "--http-ca-cert=a", "data"],
-            "needs -http-cert and -http-key",
+            "needs --http-cert and --http-key",
         );
         assert_rejected(&["--join-as=u", "data"], "needs the password of that user");
-        assert_rejected(&["--join-as-password-file=f", "data"], "needs -join-as");
+        assert_rejected(&["--join-as-password-file=f", "data"], "needs --join-as");
         for origin in [
             "app.example",
             "https://app.example/",
@@ -589,11 +590,11 @@ mod tests {
     fn range_errors_name_the_flag() {
         assert_rejected(
             &["--entry-bytes=100", "data"],
-            "-entry-bytes: must be between 131072 and 16777216, got 100",
+            "--entry-bytes: must be between 131072 and 16777216, got 100",
         );
         assert_rejected(
             &["--db-max-ro-conns=1000", "data"],
-            "-db-max-ro-conns: must be between 0 and 256, got 1000",
+            "--db-max-ro-conns: must be between 0 and 256, got 1000",
         );
         assert_rejected(
             &["--raft-heartbeat-timeout=1ms", "data"],
@@ -602,7 +603,7 @@ mod tests {
         assert_rejected(&["--raft-heartbeat-timeout=5", "data"], "is not a duration");
         assert_rejected(&["--log-level=loud", "data"], "invalid value `loud`");
         let long = format!("--node-id={}", "x".repeat(256));
-        assert_rejected(&[&long, "data"], "-node-id: must be 1 to 255 bytes");
+        assert_rejected(&[&long, "data"], "--node-id: must be 1 to 255 bytes");
         assert_rejected(&["--fk=maybe", "data"], "expected true or false");
     }
 }

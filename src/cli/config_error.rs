@@ -20,7 +20,7 @@ pub(crate) enum ConfigError {
     #[error(transparent)]
     DataDir(UsageHint),
     /// The value of a single flag is invalid.
-    #[error("-{flag}: {source}")]
+    #[error("--{flag}: {source}")]
     InvalidValue {
         flag: &'static str,
         source: ValueError,
@@ -29,7 +29,7 @@ pub(crate) enum ConfigError {
     #[error("data directory path is required")]
     MissingDataDir,
     /// An advertised address is a wildcard address, such as 0.0.0.0.
-    #[error("advertised {protocol} address is not routable ({host}), specify it via -{flag}")]
+    #[error("advertised {protocol} address is not routable ({host}), specify it via --{flag}")]
     NotRoutable {
         /// `HTTP` or `Raft`.
         protocol: &'static str,
@@ -45,7 +45,10 @@ pub(crate) enum ConfigError {
 pub(crate) enum ValueError {
     #[error("the cgroup or the machine has only {} MiB; lower or remove the flag", .0 >> 20)]
     AboveAvailableMemory(u64),
-    #[error("must be below the memory limit of {} MiB; lower it, or raise -memory-limit", .0 >> 20)]
+    #[error(
+        "must be below the memory limit of {} MiB; lower it, or raise --memory-limit",
+        .0 >> 20
+    )]
     AboveMemoryLimit(u64),
     #[error(transparent)]
     Address(#[from] AddressError),

@@ -277,8 +277,8 @@ fn suggestions(address: &str, mount: Option<&Mount>) -> String {
     let mut lines = vec![
         "Try it yourself, on any of the three nodes:".to_owned(),
         format!("http://{address}/console/ in a browser"),
-        format!("{} shell -host {address}", program.display()),
-        format!("{} top -host {address}", program.display()),
+        format!("{} shell --host {address}", program.display()),
+        format!("{} top --host {address}", program.display()),
         format!("curl -sG 'http://{address}/db/query?pretty' \\"),
         "    --data-urlencode 'q=SELECT Name FROM Artist LIMIT 3'".to_owned(),
     ];

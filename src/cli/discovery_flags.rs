@@ -5,7 +5,7 @@ use wallaby_ops::DiscoveryOptions;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 
-/// Peer discovery, the alternative to -join.
+/// Peer discovery, the alternative to --join.
 #[derive(clap::Args)]
 pub(crate) struct DiscoveryFlags {
     /// Peer discovery mode: consul-kv, dns, dns-srv or etcd-kv (default: no discovery).
@@ -33,9 +33,9 @@ pub(crate) struct DiscoveryFlags {
 
 /// The other flags that discovery must be consistent with.
 pub(crate) struct RelatedFlags {
-    /// -join is given.
+    /// --join is given.
     pub(crate) has_join: bool,
-    /// -bootstrap-expect is given.
+    /// --bootstrap-expect is given.
     pub(crate) has_bootstrap_expect: bool,
     /// The node is a voter.
     pub(crate) is_voter: bool,

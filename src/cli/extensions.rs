@@ -1,5 +1,5 @@
-//! Finds the SQLite extensions in `-extensions-path`: files, directories, and .zip, .tar.gz or .tgz
-//! archives.
+//! Finds the SQLite extensions in `--extensions-path`: files, directories, and .zip, .tar.gz or
+//! .tgz archives.
 //!
 //! Archives are unpacked into `<data directory>/extensions`, which is recreated at every start.
 //! Only the last component of an entry's path is used, so an archive cannot write outside that
@@ -18,18 +18,18 @@ const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExtensionsError {
     /// The archives exceed `UNPACKED_BYTES_MAX`.
-    #[error("-extensions-path: the archives unpack to more than {UNPACKED_BYTES_MAX} bytes")]
+    #[error("--extensions-path: the archives unpack to more than {UNPACKED_BYTES_MAX} bytes")]
     TooLarge,
     /// A file or directory cannot be read, or an archive cannot be unpacked.
-    #[error("-extensions-path: {}: {source}", path.display())]
+    #[error("--extensions-path: {}: {source}", path.display())]
     Unreadable {
-        /// The entry of `-extensions-path`.
+        /// The entry of `--extensions-path`.
         path: PathBuf,
         /// The I/O or decoding error.
         source: io::Error,
     },
     /// A file is not a loadable SQLite extension.
-    #[error("-extensions-path: {0}")]
+    #[error("--extensions-path: {0}")]
     NotLoadable(#[from] ExtensionError),
 }
 

@@ -66,7 +66,7 @@ pub(crate) enum Command {
     Database(wallaby_client::database::DatabaseFlags),
     /// Run a local three-node cluster, kill its leader, and verify that the nodes stay identical.
     Demo(DemoFlags),
-    /// Read a password from stdin, and print its hash for the -auth file.
+    /// Read a password from stdin, and print its hash for the --auth file.
     HashPassword,
     /// Read or search the manual.
     Help {
@@ -146,20 +146,20 @@ pub(crate) struct ServeFlags {
     /// Listen address for the HTTP API.
     #[arg(long, value_name = "HOST:PORT", default_value = "localhost:4001")]
     pub(crate) http_addr: String,
-    /// HTTP address advertised to clients and other nodes (default: -http-addr).
+    /// HTTP address advertised to clients and other nodes (default: --http-addr).
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) http_adv_addr: Option<String>,
     /// Listen address for traffic between nodes, which uses QUIC over UDP.
     #[arg(long, value_name = "HOST:PORT", default_value = "localhost:4002")]
     pub(crate) raft_addr: String,
-    /// Raft address advertised to other nodes (default: -raft-addr).
+    /// Raft address advertised to other nodes (default: --raft-addr).
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) raft_adv_addr: Option<String>,
     /// Comma-separated nodes to join, each as a Raft address (host:port, by default 4002) or as the
     /// HTTP URL of a running node.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
-    /// Bootstrap a new cluster once this many nodes have found each other through -join or
+    /// Bootstrap a new cluster once this many nodes have found each other through --join or
     /// discovery; 0 does not wait for other nodes.
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub(crate) bootstrap_expect: u64,
@@ -239,7 +239,7 @@ pub(crate) struct ServeFlags {
     /// lags by less catches up from the log; one that lags by more receives a snapshot.
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = parse_size::<u64>)]
     pub(crate) log_tail: u64,
-    /// Additional Raft log retained, beyond -log-tail, for nodes that are currently catching up.
+    /// Additional Raft log retained, beyond --log-tail, for nodes that are currently catching up.
     #[arg(long, value_name = "SIZE", default_value = "1GiB", value_parser = parse_size::<u64>)]
     pub(crate) log_catch_up: u64,
     /// Maximum growth of the WAL while a snapshot is held for a backup or a lagging node. Above

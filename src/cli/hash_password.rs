@@ -1,4 +1,4 @@
-//! `wallaby hash-password`: hashes a password for the `-auth` file.
+//! `wallaby hash-password`: hashes a password for the `--auth` file.
 
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 

@@ -18,12 +18,12 @@ use crate::cli::http_flags::HttpFlags;
 #[derive(Clone, Debug)]
 pub(crate) struct HttpConfig {
     auth: Option<PathBuf>,
-    /// Whether `-auth` is explicitly `off`.
+    /// Whether `--auth` is explicitly `off`.
     pub(crate) is_auth_off: bool,
     join_as: Option<String>,
     join_as_password_file: Option<PathBuf>,
     tls: Option<TlsOptions>,
-    /// The CA certificates for verifying HTTPS targets in `-join`.
+    /// The CA certificates for verifying HTTPS targets in `--join`.
     pub(crate) ca_file: Option<PathBuf>,
     pub(crate) options: HttpOptions,
 }
@@ -38,21 +38,21 @@ pub(crate) struct LoadedHttpConfig {
 /// The reason a file named by an HTTP flag is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpFileError {
-    #[error("-join-as: a password is required, from -auth or -join-as-password-file")]
+    #[error("--join-as: a password is required, from --auth or --join-as-password-file")]
     NoJoinPassword,
-    #[error("-join-as: {}: {source}", file.display())]
+    #[error("--join-as: {}: {source}", file.display())]
     PasswordFile {
         file: PathBuf,
         source: std::io::Error,
     },
-    #[error("-join-as: no user {username:?} in {}", file.display())]
+    #[error("--join-as: no user {username:?} in {}", file.display())]
     UnknownJoinUser { username: String, file: PathBuf },
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The TLS files for the OpenTelemetry collector are unusable.
     #[error(transparent)]
     OtlpTls(#[from] wallaby_transport::ClientTlsError),
-    #[error("-auth: {0}")]
+    #[error("--auth: {0}")]
     Users(#[from] UsersError),
 }
 
@@ -67,12 +67,12 @@ impl HttpConfig {
         if flags.join_as.is_some() && flags.auth.is_none() && flags.join_as_password_file.is_none()
         {
             return Err(ConfigError::Conflict(
-                "-join-as needs the password of that user, from -auth or -join-as-password-file",
+                "--join-as needs the password of that user, from --auth or --join-as-password-file",
             ));
         }
         if flags.join_as.is_none() && flags.join_as_password_file.is_some() {
             return Err(ConfigError::Conflict(
-                "-join-as-password-file needs -join-as",
+                "--join-as-password-file needs --join-as",
             ));
         }
         if let Some(origin) = &flags.http_allow_origin {
@@ -188,10 +188,10 @@ fn tls_options(flags: &HttpFlags) -> Result<Option<TlsOptions>, ConfigError> {
     let reject = |rule| Err(ConfigError::Conflict(rule));
     let has_name = !flags.http_verify_common_name.is_empty();
     if flags.http_verify_client && flags.http_ca_cert.is_none() {
-        return reject("-http-verify-client needs -http-ca-cert with the CAs to trust");
+        return reject("--http-verify-client needs --http-ca-cert with the CAs to trust");
     }
     if has_name && !flags.http_verify_client {
-        return reject("-http-verify-common-name needs -http-verify-client");
+        return reject("--http-verify-common-name needs --http-verify-client");
     }
     match (&flags.http_cert, &flags.http_key) {
         (Some(certificate), Some(key)) => Ok(Some(TlsOptions {
@@ -202,10 +202,10 @@ fn tls_options(flags: &HttpFlags) -> Result<Option<TlsOptions>, ConfigError> {
             client_common_name: flags.http_verify_common_name.clone(),
         })),
         (None, None) if flags.http_verify_client => {
-            reject("-http-verify-client needs -http-cert and -http-key")
+            reject("--http-verify-client needs --http-cert and --http-key")
         }
         (None, None) => Ok(None),
-        _ => reject("either both -http-cert and -http-key must be set, or neither"),
+        _ => reject("either both --http-cert and --http-key must be set, or neither"),
     }
 }
 
@@ -239,10 +239,10 @@ fn check_timeouts(flags: &HttpFlags) -> Result<(), ConfigError> {
     check_duration("http-max-timeout", flags.http_max_timeout, range)
 }
 
-/// The largest allowed `-http-max-timeout`: one year.
+/// The largest allowed `--http-max-timeout`: one year.
 const TIMEOUT_LIMIT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// The maximum number of bytes read from `-join-as-password-file`.
+/// The maximum number of bytes read from `--join-as-password-file`.
 const PASSWORD_BYTES_MAX: u64 = 4096;
 
 /// Returns the users file as the node's credential store.

@@ -17,19 +17,19 @@ pub(crate) struct HttpFlags {
     /// User to authenticate as when joining a cluster that requires authentication.
     #[arg(long, value_name = "USER")]
     pub(crate) join_as: Option<String>,
-    /// File with the password of the -join-as user, if -auth has only its hash.
+    /// File with the password of the --join-as user, if --auth has only its hash.
     #[arg(long, value_name = "FILE")]
     pub(crate) join_as_password_file: Option<PathBuf>,
     /// Certificate chain (PEM) for HTTPS.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_cert: Option<PathBuf>,
-    /// Private key (PEM) of -http-cert.
+    /// Private key (PEM) of --http-cert.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_key: Option<PathBuf>,
-    /// CA certificates (PEM) for verifying client certificates and https:// nodes in -join.
+    /// CA certificates (PEM) for verifying client certificates and https:// nodes in --join.
     #[arg(long, value_name = "FILE")]
     pub(crate) http_ca_cert: Option<PathBuf>,
-    /// Require a client certificate signed by a CA in -http-ca-cert (mutual TLS).
+    /// Require a client certificate signed by a CA in --http-ca-cert (mutual TLS).
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) http_verify_client: bool,

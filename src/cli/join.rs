@@ -1,8 +1,8 @@
-//! Resolves `-join` targets given as HTTP or HTTPS URLs, the form in older rqlite manuals, to Raft
+//! Resolves `--join` targets given as HTTP or HTTPS URLs, the form in older rqlite manuals, to Raft
 //! addresses.
 //!
-//! The target's `/status` endpoint is queried as the `-join-as` user. An HTTPS certificate is
-//! verified against `-http-ca-cert` or, without that flag, against the public web CAs. A node that
+//! The target's `/status` endpoint is queried as the `--join-as` user. An HTTPS certificate is
+//! verified against `--http-ca-cert` or, without that flag, against the public web CAs. A node that
 //! requires client certificates cannot be queried; give its Raft address instead.
 
 use std::fmt;
@@ -19,10 +19,10 @@ use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult};
 use wallaby_runtime::tasks::blocking::blocking;
 
-/// No `-join` target could be resolved to a Raft address. Holds each target with its error.
+/// No `--join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error(
-    "-join: cannot get the Raft address of {0}. Give the HTTP URL of a running node \
+    "--join: cannot get the Raft address of {0}. Give the HTTP URL of a running node \
      (http://HOST:4001), or its Raft address (HOST:4002)"
 )]
 struct JoinError(String);
@@ -34,18 +34,18 @@ enum LookupError {
     Http(#[from] Box<ureq::Error>),
     #[error(transparent)]
     Tls(#[from] Box<wallaby_client::ClientError>),
-    #[error("the node advertises {0}, as this node does; set -raft-adv-addr on both")]
+    #[error("the node advertises {0}, as this node does; set --raft-adv-addr on both")]
     OwnAddress(String),
     #[error("unexpected response {0}")]
     UnexpectedResponse(Box<serde_json::Value>),
 }
 
-/// The URLs in `-join`, and how to query them.
+/// The URLs in `--join`, and how to query them.
 struct Targets {
     urls: Vec<String>,
     /// This node's advertised Raft address.
     own: String,
-    /// The credentials of the `-join-as` user.
+    /// The credentials of the `--join-as` user.
     credentials: Option<Credentials>,
     /// The timeout of each request, and the pause between attempts.
     interval: Duration,

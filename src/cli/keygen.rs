@@ -14,8 +14,8 @@ use wallaby_transport::{ClusterKey, TransportError};
 pub(crate) fn run(file: &Path) -> Result<(), TransportError> {
     ClusterKey::generate()?.write_new(file)?;
     let text = format!(
-        "Wrote {0}. Copy it to every node and start each with -cluster-key {0}. Keep it secret: \
-         anyone who has it can join the cluster and read and change all data. For -archive-key, \
+        "Wrote {0}. Copy it to every node and start each with --cluster-key {0}. Keep it secret: \
+         anyone who has it can join the cluster and read and change all data. For --archive-key, \
          use `wallaby archive keygen`.",
         file.display()
     );

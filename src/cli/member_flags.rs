@@ -31,7 +31,7 @@ pub(crate) struct MemberFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) confirm_move: bool,
-    /// Join again if this node was removed and is restarted with -join. With false, a removed node
+    /// Join again if this node was removed and is restarted with --join. With false, a removed node
     /// stays out until its data directory is emptied.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "true",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]

@@ -1,4 +1,5 @@
-//! The flags of `wallaby serve` that limit memory. `-memory-limit` sets the defaults of the others.
+//! The flags of `wallaby serve` that limit memory. `--memory-limit` sets the defaults of the
+//! others.
 
 use wallaby_host::HostConfig;
 use wallaby_http::HttpOptions;
@@ -16,26 +17,26 @@ pub(crate) struct MemoryFlags {
     memory_limit: Option<u64>,
     /// Maximum number of read-only database connections, each with its own thread; 0 selects the
     /// limit of 256. More than 4 are used only while slow queries occupy the others (default: from
-    /// -memory-limit, at most 64).
+    /// --memory-limit, at most 64).
     #[arg(long, value_name = "N")]
     db_max_ro_conns: Option<usize>,
     /// Memory limit for SQLite. Near it, the statement that holds the most fails (default: from
-    /// -memory-limit).
+    /// --memory-limit).
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<u64>)]
     db_max_heap: Option<u64>,
     /// Amount of a large transaction that is kept in memory until it commits. The rest is spilled
-    /// to a spool file (default: from -memory-limit, at most 64MiB).
+    /// to a spool file (default: from --memory-limit, at most 64MiB).
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<u64>)]
     spool_bytes: Option<u64>,
-    /// Maximum size of an HTTP request body (default: from -memory-limit, at most 32MiB).
+    /// Maximum size of an HTTP request body (default: from --memory-limit, at most 32MiB).
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>)]
     http_max_body: Option<usize>,
     /// Maximum total size of the HTTP bodies in memory. Above it, requests are rejected with 503,
-    /// starting with the client that holds the most (default: from -memory-limit, at most 256MiB).
+    /// starting with the client that holds the most (default: from --memory-limit, at most 256MiB).
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>)]
     http_max_bodies: Option<usize>,
     /// Maximum number of HTTP connections. At the limit, idle connections or long-running reads are
-    /// closed to admit new ones (default: from -memory-limit, at most 4096).
+    /// closed to admit new ones (default: from --memory-limit, at most 4096).
     #[arg(long, value_name = "N")]
     http_max_connections: Option<usize>,
     /// Maximum size of the rows that one request returns. Above it, the statement fails. Text and

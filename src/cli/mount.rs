@@ -32,7 +32,7 @@ use crate::cli::logging::{self, LogFormat, LogOptions};
 pub(crate) struct MountFlags {
     #[command(flatten)]
     cluster: ClusterFlags,
-    /// File with NAME:PASSWORD, which replaces -user whenever the file exists.
+    /// File with NAME:PASSWORD, which replaces --user whenever the file exists.
     #[arg(long, value_name = "FILE")]
     user_file: Option<PathBuf>,
     /// Directory for the local copy of the database (default: one under ~/.cache/wallaby).
@@ -57,11 +57,11 @@ pub(crate) struct MountFlags {
     /// URL of the command that responds with a status below 400 while it works.
     #[arg(long, value_name = "URL", requires = "command")]
     health_url: Option<String>,
-    /// Time for which -health-url may fail before the mount gives up the lease.
+    /// Time for which --health-url may fail before the mount gives up the lease.
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = parse_timeout,
         requires = "health_url")]
     health_timeout: Duration,
-    /// The same time, until -health-url has first succeeded.
+    /// The same time, until --health-url has first succeeded.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_timeout,
         requires = "health_url")]
     start_timeout: Duration,
@@ -107,7 +107,7 @@ pub(crate) enum MountCommandError {
     TooManyDatabases,
     #[error("the database {0:?} has two paths; write NAME=PATH with another name for each")]
     TwoPaths(String),
-    #[error("cannot read -user-file {0}: {1}")]
+    #[error("cannot read --user-file {0}: {1}")]
     UserFile(PathBuf, io::Error),
 }
 
@@ -299,12 +299,12 @@ fn watch_user_file(file: &Path, mut flags: ClusterFlags, sender: &watch::Sender<
         if !std::mem::replace(&mut has_warned, error.is_some())
             && let Some(error) = error
         {
-            tracing::warn!(%error, "cannot read -user-file; the old credentials still apply");
+            tracing::warn!(%error, "cannot read --user-file; the old credentials still apply");
         }
         if let Ok((_, new)) = flags.nodes_and_authorization()
             && sender.send_replace(new.clone()) != new
         {
-            tracing::info!("read new credentials from -user-file");
+            tracing::info!("read new credentials from --user-file");
         }
     }
 }

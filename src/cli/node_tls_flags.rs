@@ -12,10 +12,10 @@ use crate::cli::config_error::ConfigError;
 #[derive(clap::Args)]
 pub(crate) struct NodeTlsFlags {
     /// Certificate chain (PEM) that this node presents to other nodes, instead of using
-    /// -cluster-key.
+    /// --cluster-key.
     #[arg(long, value_name = "FILE")]
     pub(crate) node_cert: Option<PathBuf>,
-    /// Private key (PEM) of -node-cert.
+    /// Private key (PEM) of --node-cert.
     #[arg(long, value_name = "FILE")]
     node_key: Option<PathBuf>,
     /// CA certificates (PEM) for verifying other nodes (default: the system's trust store).
@@ -25,7 +25,7 @@ pub(crate) struct NodeTlsFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     node_no_verify: bool,
-    /// Require connecting nodes to present a certificate signed by a CA in -node-ca-cert. Without
+    /// Require connecting nodes to present a certificate signed by a CA in --node-ca-cert. Without
     /// this, anyone who can reach the Raft address can act as a node.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -49,7 +49,7 @@ pub(crate) struct NodeTlsFlags {
 }
 
 impl NodeTlsFlags {
-    /// Validates the flags without reading any file. `has_key` is whether `-cluster-key` is set.
+    /// Validates the flags without reading any file. `has_key` is whether `--cluster-key` is set.
     ///
     /// # Errors
     ///
@@ -68,24 +68,24 @@ impl NodeTlsFlags {
                     None => Ok(None),
                 };
             }
-            _ => return reject("either both -node-cert and -node-key must be set, or neither"),
+            _ => return reject("either both --node-cert and --node-key must be set, or neither"),
         };
         if has_key {
-            return reject("-cluster-key and -node-cert are mutually exclusive");
+            return reject("--cluster-key and --node-cert are mutually exclusive");
         }
         if self.node_verify_client && self.node_ca_cert.is_none() {
-            return reject("-node-verify-client needs -node-ca-cert with the CAs to trust");
+            return reject("--node-verify-client needs --node-ca-cert with the CAs to trust");
         }
         let given = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
         let server_name = given(&self.node_verify_server_name);
         let common_name = given(&self.node_verify_common_name);
         if server_name.is_some() && !verifies_server {
-            return reject("-node-verify-server-name cannot be used with -node-no-verify");
+            return reject("--node-verify-server-name cannot be used with --node-no-verify");
         }
         if common_name.is_some() && !verifies_server && !self.node_verify_client {
             return reject(
-                "-node-verify-common-name cannot be used with -node-no-verify unless \
-                 -node-verify-client is set",
+                "--node-verify-common-name cannot be used with --node-no-verify unless \
+                 --node-verify-client is set",
             );
         }
         Ok(Some(CertificateOptions {
@@ -99,25 +99,25 @@ impl NodeTlsFlags {
         }))
     }
 
-    /// Returns the violated rule if a flag that needs a node certificate is set. `-node-no-verify`
+    /// Returns the violated rule if a flag that needs a node certificate is set. `--node-no-verify`
     /// needs none.
     fn without_certificate(&self) -> Option<&'static str> {
         let rules = [
             (
                 self.node_ca_cert.is_some(),
-                "-node-ca-cert needs -node-cert and -node-key",
+                "--node-ca-cert needs --node-cert and --node-key",
             ),
             (
                 self.node_verify_client,
-                "-node-verify-client needs -node-cert and -node-key",
+                "--node-verify-client needs --node-cert and --node-key",
             ),
             (
                 !self.node_verify_server_name.is_empty(),
-                "-node-verify-server-name needs -node-cert and -node-key",
+                "--node-verify-server-name needs --node-cert and --node-key",
             ),
             (
                 !self.node_verify_common_name.is_empty(),
-                "-node-verify-common-name needs -node-cert and -node-key",
+                "--node-verify-common-name needs --node-cert and --node-key",
             ),
         ];
         rules
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn rejects_incomplete_certificate_flags() {
-        let pair = "either both -node-cert and -node-key must be set, or neither";
+        let pair = "either both --node-cert and --node-key must be set, or neither";
         assert_rejected(&["--node-cert=c"], pair);
         assert_rejected(&["--node-key=k"], pair);
         for flag in [
@@ -168,13 +168,13 @@ mod tests {
             "--node-verify-server-name=n",
             "--node-verify-common-name=n",
         ] {
-            assert_rejected(&[flag], "needs -node-cert and -node-key");
+            assert_rejected(&[flag], "needs --node-cert and --node-key");
         }
-        assert_rejected(&with(&["--node-verify-client"]), "needs -node-ca-cert");
+        assert_rejected(&with(&["--node-verify-client"]), "needs --node-ca-cert");
         let name = "--node-verify-server-name=n";
-        assert_rejected(&with(&["--node-no-verify", name]), "-node-no-verify");
+        assert_rejected(&with(&["--node-no-verify", name]), "--node-no-verify");
         let name = "--node-verify-common-name=n";
-        assert_rejected(&with(&["--node-no-verify", name]), "-node-no-verify");
+        assert_rejected(&with(&["--node-no-verify", name]), "--node-no-verify");
         assert_eq!(options(&["--node-no-verify"]), Ok(None));
     }
 

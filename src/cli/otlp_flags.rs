@@ -35,7 +35,7 @@ pub(crate) struct OtlpFlags {
     /// Client certificate (PEM) to present to the collector.
     #[arg(long, value_name = "FILE")]
     otlp_cert: Option<PathBuf>,
-    /// Private key (PEM) of -otlp-cert.
+    /// Private key (PEM) of --otlp-cert.
     #[arg(long, value_name = "FILE")]
     otlp_key: Option<PathBuf>,
 }
@@ -51,27 +51,27 @@ impl OtlpFlags {
         let identity = match (self.otlp_cert, self.otlp_key) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
-            _ => return reject("either both -otlp-cert and -otlp-key must be set, or neither"),
+            _ => return reject("either both --otlp-cert and --otlp-key must be set, or neither"),
         };
         let asks_of_tls = self.otlp_no_verify || self.otlp_ca_cert.is_some() || identity.is_some();
         let Some(endpoint) = self.otlp_endpoint.filter(|endpoint| !endpoint.is_empty()) else {
             if self.otlp_insecure || asks_of_tls {
-                return reject("OTLP options require -otlp-endpoint");
+                return reject("OTLP options require --otlp-endpoint");
             }
             return Ok(None);
         };
         if cfg!(not(feature = "otlp")) {
-            return reject("-otlp-endpoint requires a build with the cargo feature otlp");
+            return reject("--otlp-endpoint requires a build with the cargo feature otlp");
         }
         if endpoint.contains("://") {
-            return reject("-otlp-endpoint must not include a protocol scheme");
+            return reject("--otlp-endpoint must not include a protocol scheme");
         }
         check_host_port(&endpoint).map_err(|error| ConfigError::invalid("otlp-endpoint", error))?;
         if self.otlp_interval.is_zero() {
-            return reject("-otlp-interval must be greater than zero");
+            return reject("--otlp-interval must be greater than zero");
         }
         if self.otlp_insecure && asks_of_tls {
-            return reject("-otlp-insecure cannot be used with other OTLP TLS options");
+            return reject("--otlp-insecure cannot be used with other OTLP TLS options");
         }
         if std::env::var("OTEL_SDK_DISABLED").is_ok_and(|value| value.eq_ignore_ascii_case("true"))
         {
@@ -84,7 +84,7 @@ impl OtlpFlags {
                 ca_file: self.otlp_ca_cert,
                 identity,
                 verifies: !self.otlp_no_verify,
-                setting_names: ["-otlp-ca-cert", "-otlp-cert", "-otlp-key"],
+                setting_names: ["--otlp-ca-cert", "--otlp-cert", "--otlp-key"],
             }),
         }))
     }

@@ -5,7 +5,7 @@ pub(crate) const OVERVIEW: &str = "\
 Wallaby is a highly available SQLite. Applications connect with a libSQL
 client, with rqlite's HTTP API, or through a mounted database file.
 
-Usage: wallaby COMMAND [-json] [FLAGS]
+Usage: wallaby COMMAND [--json] [FLAGS]
 
 Get started:
   demo           Run three local nodes, and watch a failover
@@ -31,7 +31,7 @@ Back up and restore:
   verify         Check an archive with a trial restore
 Control access:
   keygen         Generate a cluster key
-  hash-password  Hash a password for the -auth file
+  hash-password  Hash a password for the --auth file
   token          Issue or revoke a database's tokens
 Other:
   inspect        Inspect a WAL, a database or a data directory

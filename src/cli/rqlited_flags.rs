@@ -142,6 +142,6 @@ static COMPAT_FLAGS: [CompatFlag; 8] = [
     row("raft-commit-timeout", "50ms", Kind::Duration,
         "followers learn of a commit with the next entry or heartbeat"),
     row("raft-leader-lease-timeout", "0s", Kind::Duration,
-        "the leader lease equals -raft-election-timeout"),
+        "the leader lease equals --raft-election-timeout"),
     row("trace-profile", "", Kind::Text, PROFILES),
 ];

@@ -42,7 +42,7 @@ pub(crate) enum ServeError {
     /// The HTTP address cannot be bound.
     #[error("cannot listen for HTTP on {addr}: {source}")]
     Listen {
-        /// `-http-addr`.
+        /// `--http-addr`.
         addr: String,
         /// The I/O error.
         source: std::io::Error,
@@ -56,7 +56,7 @@ pub(crate) enum ServeError {
     /// The peers file for quorum recovery is unusable.
     #[error(transparent)]
     PeersFile(#[from] PeersFileError),
-    /// The process in `-die-with-parent` is not, or is no longer, the parent.
+    /// The process in `--die-with-parent` is not, or is no longer, the parent.
     #[error("the parent process {0} has exited")]
     ParentExited(u32),
     /// An operating system call failed.
@@ -75,7 +75,7 @@ fn divide_descriptors(host: &mut wallaby_host::HostConfig, connections_max: &mut
     if *connections_max > available {
         tracing::warn!(
             connections_max = available,
-            "the open file limit is too low for -http-max-connections; raise it with ulimit -n"
+            "the open file limit is too low for --http-max-connections; raise it with ulimit -n"
         );
         *connections_max = available.max(1);
     }
@@ -86,7 +86,7 @@ fn divide_descriptors(host: &mut wallaby_host::HostConfig, connections_max: &mut
     if host.databases.open_max > Some(fitting) {
         tracing::warn!(
             open_max = fitting,
-            "the limit on open files or on threads is too low for -database-max-open"
+            "the limit on open files or on threads is too low for --database-max-open"
         );
         host.databases.open_max = Some(fitting);
     }
@@ -134,7 +134,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         take_data_dir(&config.host.node, &config.host.database)?;
     }
     if stores.restores() {
-        let what = "cannot record the pending -auto-restore in the data directory";
+        let what = "cannot record the pending --auto-restore in the data directory";
         let noted = mark_restore_pending(&config.data_dir);
         noted.map_err(|source| ServeError::System { what, source })?;
     }
@@ -161,7 +161,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     served
 }
 
-/// Checks `-auth`, the keys and the extensions, without changing the data directory or a store.
+/// Checks `--auth`, the keys and the extensions, without changing the data directory or a store.
 fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
     let has_users = config.host.credential_store.is_some();
     wallaby_replica::check_auth(&config.host.database, has_users)?;

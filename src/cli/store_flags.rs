@@ -45,18 +45,18 @@ pub(crate) struct StoreFlags {
     #[arg(long, value_name = "FILE")]
     auto_backup: Option<String>,
     /// Initial data of a new cluster: a backup file, rqlite's configuration file, or an archive
-    /// URL. With the same URL as -archive, the cluster starts empty if the archive is empty.
+    /// URL. With the same URL as --archive, the cluster starts empty if the archive is empty.
     #[arg(long, value_name = "FILE|URL")]
     auto_restore: Option<String>,
-    /// Key file for the archive in -auto-restore (default: -archive-key). An empty value means that
-    /// the archive is not encrypted.
+    /// Key file for the archive in --auto-restore (default: --archive-key). An empty value means
+    /// that the archive is not encrypted.
     #[arg(long, value_name = "FILE")]
     auto_restore_key: Option<String>,
-    /// Name of the cluster whose archive or backup -auto-restore copies (default: -cluster-name).
+    /// Name of the cluster whose archive or backup --auto-restore copies (default: --cluster-name).
     #[arg(long, value_name = "NAME")]
     auto_restore_name: Option<ClusterName>,
-    /// This cluster replaces the one that -auto-restore copies, so the tokens of that one stay
-    /// valid. Implied if it continues the same -archive under the same -cluster-name.
+    /// This cluster replaces the one that --auto-restore copies, so the tokens of that one stay
+    /// valid. Implied if it continues the same --archive under the same --cluster-name.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = wallaby_client::switch, value_name = "BOOL")]
     auto_restore_replaces: bool,
@@ -94,7 +94,7 @@ impl StoreFlags {
     ) -> Result<StoreConfig, ConfigError> {
         let shortest = Duration::from_secs(1);
         if self.archive_pages_int < shortest || self.archive_copy_int < self.archive_pages_int {
-            let rule = "-archive-pages-int must be between 1s and -archive-copy-int";
+            let rule = "--archive-pages-int must be between 1s and --archive-copy-int";
             return Err(ConfigError::Conflict(rule));
         }
         let is_given = |text: &&String| !text.is_empty();
@@ -102,7 +102,7 @@ impl StoreFlags {
         let is_enabled = |text: &&String| is_given(text) && *text != OFF;
         let archive = self.archive.as_ref().filter(is_enabled);
         let is_own_archive = restore.map(|url| redact(url)) == archive.map(|url| redact(url));
-        // With -bootstrap-expect, -join names the peers of a new cluster.
+        // With --bootstrap-expect, --join names the peers of a new cluster.
         if restore.is_some() && !is_own_archive && !join.is_empty() && expected == 0 {
             let rule = "auto-restoring cannot be used when joining a cluster";
             return Err(ConfigError::Conflict(rule));
@@ -113,12 +113,12 @@ impl StoreFlags {
             .or(self.cluster_name.as_ref());
         if restore.is_some() && is_own_archive && restore_name != self.cluster_name.as_ref() {
             let rule =
-                "a copy made with -auto-restore-name needs another -archive than the original";
+                "a copy made with --auto-restore-name needs another --archive than the original";
             return Err(ConfigError::Conflict(rule));
         }
         if self.archive_keep.is_zero() {
             let rule =
-                "-archive-keep must be positive; to keep everything, use a value such as 9999d";
+                "--archive-keep must be positive; to keep everything, use a value such as 9999d";
             return Err(ConfigError::Conflict(rule));
         }
         let backup = self.auto_backup.as_ref().filter(is_enabled);

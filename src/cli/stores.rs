@@ -159,7 +159,10 @@ fn source(
     // Starting an empty cluster instead requires an explicit `continue_on_failure`.
     match backup_store.get().map(drop) {
         Err(error) if continue_on_failure => {
-            tracing::warn!(%error, "cannot download the -auto-restore backup; starting without it");
+            tracing::warn!(
+                %error,
+                "cannot download the --auto-restore backup; starting without it"
+            );
             Ok(None)
         }
         found => found.map(|()| Some(RestoreSource::BackupStore(backup_store))),

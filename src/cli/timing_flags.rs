@@ -17,7 +17,7 @@ pub(crate) struct TimingFlags {
     /// disables this trigger.
     #[arg(long, value_name = "N", default_value_t = 8192)]
     pub(crate) raft_snap: u64,
-    /// Interval between checks of the -raft-snap threshold.
+    /// Interval between checks of the --raft-snap threshold.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(crate) raft_snap_int: Duration,
     /// Log level of the Raft library: ERROR, WARN, INFO or DEBUG (default: ERROR, because WARN logs
@@ -34,7 +34,7 @@ pub(crate) struct TimingFlags {
     /// Time allowed for each join attempt.
     #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = parse_duration)]
     pub(crate) join_interval: Duration,
-    /// Timeout for finding the number of nodes in -bootstrap-expect.
+    /// Timeout for finding the number of nodes in --bootstrap-expect.
     #[arg(long, value_name = "DURATION", default_value = "120s", value_parser = parse_duration)]
     pub(crate) bootstrap_expect_timeout: Duration,
     /// Interval between automatic VACUUMs on the leader; 0 disables them.
@@ -73,7 +73,7 @@ impl TimingFlags {
         self.raft_log_level().map(drop)
     }
 
-    /// Parses `-raft-log-level`.
+    /// Parses `--raft-log-level`.
     pub(crate) fn raft_log_level(&self) -> Result<LevelFilter, ConfigError> {
         let Some(name) = &self.raft_log_level else {
             return Ok(LevelFilter::ERROR);

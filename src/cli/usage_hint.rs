@@ -68,7 +68,13 @@ mod tests {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
         let file = explained(&[file]).unwrap();
         assert!(file.contains("wallaby import "), "{file}");
-        let known: [&[&str]; 5] = [&[], &["demo"], &["./data"], &["-version"], &["-fk", "data"]];
+        let known: [&[&str]; 5] = [
+            &[],
+            &["demo"],
+            &["./data"],
+            &["--version"],
+            &["--fk", "data"],
+        ];
         for words in known {
             assert_eq!(explained(words), None, "{words:?}");
         }

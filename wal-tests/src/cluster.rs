@@ -13,9 +13,9 @@ use crate::{ports, scratch};
 /// How a cluster is bootstrapped.
 #[derive(Clone, Debug)]
 pub enum Formation {
-    /// All nodes start at once with `-bootstrap-expect`.
+    /// All nodes start at once with `--bootstrap-expect`.
     Expect,
-    /// The first node starts alone, and the others `-join` it.
+    /// The first node starts alone, and the others `--join` it.
     Join,
     /// All nodes start at once and find each other through the flags that the test supplies.
     Discovery,

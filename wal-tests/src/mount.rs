@@ -46,7 +46,7 @@ impl Mount {
     }
 
     /// Prepares a mount of the nodes at `hosts` in place, without starting it. `command` follows
-    /// `--`, unless it is empty. It gets `-create`, because tests create their tables over HTTP.
+    /// `--`, unless it is empty. It gets `--create`, because tests create their tables over HTTP.
     #[must_use]
     pub fn prepare(hosts: &[String], flags: &[&str], command: &[&str]) -> Self {
         let flags = [flags, command.first().map(|_| "-create").as_slice()].concat();
@@ -250,7 +250,7 @@ impl Mount {
         self.dir().join("mnt")
     }
 
-    /// The file of the first database after `-database`, or of the default one.
+    /// The file of the first database after `--database`, or of the default one.
     #[must_use]
     pub fn database(&self) -> PathBuf {
         self.file(self.names()[0])

@@ -48,7 +48,7 @@ impl Mount {
         let point = dir.join("mount");
         let mut command = Command::new(std::env::current_exe()?);
         command
-            .args(["mount", "-host", &cluster.addresses().join(","), "-cache"])
+            .args(["mount", "--host", &cluster.addresses().join(","), "--cache"])
             .args([&dir.join("mount-cache"), &point])
             // These belong to another cluster.
             .env_remove("WALLABY_DATABASE")

@@ -16,9 +16,9 @@ use super::requests::{self, RequestError};
 
 /// One node of the demo.
 pub(super) struct Node {
-    /// `-node-id`.
+    /// `--node-id`.
     pub(super) name: String,
-    /// `-http-addr`.
+    /// `--http-addr`.
     pub(super) http_addr: String,
     /// The file that receives the node's stderr.
     pub(super) log_file: PathBuf,
@@ -47,12 +47,12 @@ impl Node {
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
         command
             .arg("serve")
-            .args(["-node-id", &self.name])
-            .args(["-http-addr", &self.http_addr])
-            .args(["-raft-addr", &self.raft_addr])
-            .args(["-die-with-parent", &std::process::id().to_string()]);
+            .args(["--node-id", &self.name])
+            .args(["--http-addr", &self.http_addr])
+            .args(["--raft-addr", &self.raft_addr])
+            .args(["--die-with-parent", &std::process::id().to_string()]);
         if let Some(join) = &self.join {
-            command.args(["-join", join]);
+            command.args(["--join", join]);
         }
         command
             .arg(&self.data_dir)

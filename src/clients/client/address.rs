@@ -1,4 +1,4 @@
-//! Parses `-host` addresses and percent-encodes query parameters.
+//! Parses `--host` addresses and percent-encodes query parameters.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ureq::http::Uri;

@@ -56,7 +56,7 @@ pub enum Action {
     Acknowledge,
     /// Give the archive to the cluster with --cluster-name.
     Rename,
-    /// Write a new key for -archive-key, which is an age identity file.
+    /// Write a new key for --archive-key, which is an age identity file.
     Keygen,
     /// Print a key file as age identities, to decrypt with the `age` program.
     Identity,
@@ -82,13 +82,14 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
             let store = Store::open(subject)?;
             store.mark_if_renamed(name)?;
             name.assign(&store)?;
-            let text = format!("Only a cluster with -cluster-name {name} can now use the archive.");
+            let text =
+                format!("Only a cluster with --cluster-name {name} can now use the archive.");
             report(text, &json!({ "cluster_name": name.to_string() }));
         }
         Action::Keygen => {
             ArchiveKey::generate(Path::new(subject))?;
             let text = format!(
-                "Wrote {subject}. Start every node with -archive-key {subject}, and keep a copy \
+                "Wrote {subject}. Start every node with --archive-key {subject}, and keep a copy \
                  outside the cluster: the archive cannot be restored without it."
             );
             report(text, &json!({ "file": subject }));

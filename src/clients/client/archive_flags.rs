@@ -21,7 +21,7 @@ pub struct TimelineFlags {
     /// The key file of an encrypted archive.
     #[arg(long, value_name = "FILE")]
     pub archive_key: Option<PathBuf>,
-    /// The -cluster-name that the archive must have or, for `wallaby archive rename`, receives.
+    /// The --cluster-name that the archive must have or, for `wallaby archive rename`, receives.
     #[arg(long, value_name = "NAME")]
     pub cluster_name: Option<ClusterName>,
 }
@@ -181,7 +181,7 @@ pub(crate) fn with_spinner<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T
     result
 }
 
-/// Parses the value of `-at`.
+/// Parses the value of `--at`.
 pub(crate) fn past_time(text: &str) -> Result<wallaby_wal::CommitTime, UsageError> {
     let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.to_owned()))?;
     // Most likely a local time. The newest state would include the mistake that is being undone.

@@ -30,7 +30,7 @@ pub struct BackupFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub sql: bool,
-    /// Back up only these tables (comma-separated). Implies -sql.
+    /// Back up only these tables (comma-separated). Implies --sql.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub tables: Option<Vec<String>>,
     /// Compact the backup with VACUUM, which removes free pages.
@@ -80,7 +80,7 @@ pub fn run(flags: &BackupFlags) -> Result<(), ClientError> {
     }
     let (mut summary, json) = save(&cluster, &path, file, flags.replace)?;
     if is_implicit {
-        summary += "\nThe file holds one database; back up any others with -database NAME";
+        summary += "\nThe file holds one database; back up any others with --database NAME";
     }
     report(summary, &json);
     Ok(())
@@ -121,7 +121,7 @@ pub(crate) fn save(
         let mut json = json!({ "file": file, "node": node, "bytes": bytes });
         if let Some((index, position)) = position {
             summary += &format!(
-                "\nRaft index {index}; for later changes, use `wallaby changes -from {position}`"
+                "\nRaft index {index}; for later changes, use `wallaby changes --from {position}`"
             );
             json["index"] = json!(index);
             json["changes_position"] = json!(position);

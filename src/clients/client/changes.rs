@@ -23,7 +23,7 @@ pub struct ChangesFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL",
         conflicts_with = "action")]
     pub follow: bool,
-    /// Start after this position, or at `start` or `now` (default: now with -follow, else start).
+    /// Start after this position, or at `start` or `now` (default: now with --follow, else start).
     #[arg(long, value_name = "POSITION", conflicts_with = "action")]
     pub from: Option<String>,
     /// Print only the changes of these tables (comma-separated).

@@ -35,7 +35,7 @@ pub struct ClusterFlags {
     #[arg(long, env = "WALLABY_DATABASE", hide_env_values = true, value_name = "NAME",
         value_parser = NonEmptyStringValueParser::new())]
     pub database: Option<String>,
-    /// Token of a named database. Takes precedence over -user.
+    /// Token of a named database. Takes precedence over --user.
     #[arg(long, env = "WALLABY_TOKEN", hide_env_values = true, value_name = "TOKEN",
         value_parser = NonEmptyStringValueParser::new())]
     pub token: Option<String>,
@@ -77,7 +77,7 @@ impl ClusterFlags {
         Ok(())
     }
 
-    /// The database that `-database` or a URL in `-host` names. It applies to all nodes.
+    /// The database that `--database` or a URL in `--host` names. It applies to all nodes.
     ///
     /// # Errors
     /// An address is malformed, or different databases are named.

@@ -78,7 +78,7 @@ enum Action {
     Configure {
         /// Name of the database.
         name: String,
-        /// Reject `delete`, also with -purge.
+        /// Reject `delete`, also with --purge.
         #[arg(long, group = "setting", num_args = 0..=1, require_equals = true,
             default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
         delete_protection: Option<bool>,
@@ -146,7 +146,7 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
                 cluster.post_once(&path(name, "/restore")?, &point)
             })?;
             let undo = format!(
-                "wallaby database restore {name} -position {}",
+                "wallaby database restore {name} --position {}",
                 text(&reply["undo"]["position"])
             );
             (

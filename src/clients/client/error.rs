@@ -39,7 +39,7 @@ pub enum ClientError {
         is_confirmed: bool,
     },
     /// A destructive command needs confirmation, and stdin is not a terminal. Carries the warning.
-    #[error("{0} To confirm, add -yes.")]
+    #[error("{0} To confirm, add --yes.")]
     ConfirmationRequired(String),
     /// The user did not confirm a destructive command.
     #[error("not confirmed; nothing was changed")]
@@ -56,7 +56,7 @@ pub enum ClientError {
     #[error("replicas of named databases left to move: {0}")]
     Draining(u64),
     /// The change feed stopped before its last line.
-    #[error("the change feed is truncated: {source}; to continue, use -from {position}")]
+    #[error("the change feed is truncated: {source}; to continue, use --from {position}")]
     FeedTruncated {
         /// The position after the last printed line.
         position: String,
@@ -92,7 +92,7 @@ pub enum ClientError {
     /// The node at this URL reports no status of change data capture.
     #[error("{0} is still starting, or the credentials lack the `status` permission")]
     NoChangeCapture(String),
-    /// These databases still have no quorum after `database recover -all`.
+    /// These databases still have no quorum after `database recover --all`.
     #[error("not recovered: {}; remove the causes above, and repeat the command", .0.join(", "))]
     NotRecovered(Vec<String>),
     /// The connection failed after a write was sent and before its response arrived.
@@ -162,21 +162,21 @@ pub enum ClientError {
     #[error("the cluster needs attention")]
     Unhealthy,
     /// The node omits its health for a token, or a user who is limited to some databases.
-    #[error("these credentials may not see the health checks; use -user with `status` permission")]
+    #[error("these credentials may not see the health checks; use --user with `status` permission")]
     HealthHidden,
     /// No health check fails, but evidence is missing. What is pending was already printed.
-    #[error("the health of the cluster is not known yet; wait for it with: wallaby status -wait")]
+    #[error("the health of the cluster is not known yet; wait for it with: wallaby status --wait")]
     HealthPending,
-    /// `status -stop` has found that the node is needed, and has printed why.
-    #[error("node {0} must keep running; to wait until it can be stopped, add -wait")]
+    /// `status --stop` has found that the node is needed, and has printed why.
+    #[error("node {0} must keep running; to wait until it can be stopped, add --wait")]
     NodeNeeded(String),
-    /// `status -stop` names no member.
+    /// `status --stop` names no member.
     #[error("no member is named {0:?}; use a name from the NODE column of `wallaby status`")]
     UnknownMember(String),
     /// No node responded; carries the URL and the failure of each.
     #[error(
         "cannot reach any node: {}; start a node (wallaby serve data), or give its address with \
-         -host HOST:PORT or WALLABY_HOST",
+         --host HOST:PORT or WALLABY_HOST",
         describe_failures(.0)
     )]
     Unreachable(Vec<(String, ConnectionError)>),
@@ -189,10 +189,10 @@ pub enum ClientError {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The node's TLS certificate failed verification.
-    #[error("{0}; specify the CA that issued it with -ca-cert FILE")]
+    #[error("{0}; specify the CA that issued it with --ca-cert FILE")]
     Certificate(Box<ureq::Error>),
     /// The node's TLS certificate has expired, or is not valid yet.
-    #[error("{0}; renew the node's -http-cert, unless this machine's clock is wrong")]
+    #[error("{0}; renew the node's --http-cert, unless this machine's clock is wrong")]
     CertificateDates(Box<ureq::Error>),
     /// A streamed response ended before its last line.
     #[error("the response ended early")]
@@ -204,7 +204,7 @@ pub enum ConnectionError {
     #[error("the node has no leader; see `wallaby status`")]
     NoLeader,
     /// The response is not HTTP, as when a node with TLS rejects a plaintext request.
-    #[error("{0}; if the node uses TLS, give its address as -host https://HOST:PORT")]
+    #[error("{0}; if the node uses TLS, give its address as --host https://HOST:PORT")]
     NotHttp(Box<ureq::Error>),
     /// The thread that sent the request panicked.
     #[error("the request thread panicked")]
@@ -219,8 +219,8 @@ pub enum ConnectionError {
 pub enum UsageError {
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
-        "{0} is a backup file; -at, -index, -timeline, -archive-key, -cluster-name, -list and an \
-         output file require an archive URL"
+        "{0} is a backup file; --at, --index, --timeline, --archive-key, --cluster-name, --list \
+         and an output file require an archive URL"
     )]
     ArchiveOnly(String),
     /// A directory was given instead of a backup file or an archive URL.
@@ -230,7 +230,7 @@ pub enum UsageError {
     #[error("{}: the file is empty", .0.display())]
     EmptyFile(PathBuf),
     /// The destination of a backup already exists.
-    #[error("{} already exists; to overwrite it, use `wallaby backup -replace`", .0.display())]
+    #[error("{} already exists; to overwrite it, use `wallaby backup --replace`", .0.display())]
     FileExists(PathBuf),
     /// `--at` is in the future.
     #[error("{0:?} is in the future; a time without an offset is UTC")]
@@ -238,17 +238,17 @@ pub enum UsageError {
     /// The text cannot be the name of a database.
     #[error("invalid database name {0:?}: use 1 to 64 lowercase letters, digits and dashes")]
     InvalidDatabase(String),
-    /// `-database` and the URLs in `-host` disagree.
-    #[error("both the database {0:?} and {1:?} are named; check -database and -host")]
+    /// `--database` and the URLs in `--host` disagree.
+    #[error("both the database {0:?} and {1:?} are named; check --database and --host")]
     TwoDatabases(String, String),
     /// A token, a user or a host name selects a database on a node, but none in an archive.
-    #[error("name the database with -database NAME, to find it in the archive")]
+    #[error("name the database with --database NAME, to find it in the archive")]
     MissingDatabase,
     /// The URL is that of one database in an archive, and nothing says where to load it.
-    #[error("this URL has a named database; choose the one to overwrite with -database NAME")]
+    #[error("this URL has a named database; choose the one to overwrite with --database NAME")]
     MissingTarget,
-    /// An entry of `-host` is malformed.
-    #[error("invalid -host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
+    /// An entry of `--host` is malformed.
+    #[error("invalid --host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
     InvalidHost(String),
     /// `--at` is malformed.
     #[error("invalid time {0:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00")]
@@ -271,7 +271,7 @@ pub enum UsageError {
     /// This user was given without a password, and the prompt failed.
     #[error(
         "cannot read the password of {0} from a terminal: {1}; without a terminal, set \
-         WALLABY_USER={0}:PASSWORD and omit -user"
+         WALLABY_USER={0}:PASSWORD and omit --user"
     )]
     NoPassword(String, io::Error),
     /// The file to load is a pipe, a device or a directory.
@@ -294,10 +294,10 @@ pub enum UsageError {
         /// The IDs of all members.
         members: Vec<String>,
     },
-    /// An import without `-replace` would overwrite the data described here.
+    /// An import without `--replace` would overwrite the data described here.
     #[error(
         "the import would overwrite {0}; to proceed, take a backup (wallaby backup before.db) and \
-         add -replace"
+         add --replace"
     )]
     WouldOverwrite(String),
 }
@@ -306,7 +306,7 @@ pub enum UsageError {
 #[derive(Debug, thiserror::Error)]
 pub enum ShellError {
     /// `.restore` cannot ask for confirmation. Carries the warning.
-    #[error("{0} In a script, use `wallaby restore -yes FILE`.")]
+    #[error("{0} In a script, use `wallaby restore --yes FILE`.")]
     UnconfirmedRestore(String),
     /// `COMMIT` of an aborted transaction.
     #[error("cannot commit - the transaction was aborted")]
@@ -458,7 +458,7 @@ fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
                 message
             };
             format!(
-                "{url}: {reason}; log in with -user NAME, which asks for the password, or with \
+                "{url}: {reason}; log in with --user NAME, which asks for the password, or with \
                  WALLABY_USER=NAME:PASSWORD"
             )
         }
@@ -475,5 +475,5 @@ fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {
 }
 
 const ADDITIVE_LOAD_HINT: &str = "\nThe database is unchanged. SQL is added to the existing data; \
-                                  to replace the whole database instead, add -replace.";
+                                  to replace the whole database instead, add --replace.";
 const MAY_HAVE_COMMITTED: &str = "; a write may have committed";

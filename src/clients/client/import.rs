@@ -23,7 +23,7 @@ pub struct ImportFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Replace the whole database with the file; with -tables, replace only those tables.
+    /// Replace the whole database with the file; with --tables, replace only those tables.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub replace: bool,
@@ -37,7 +37,7 @@ pub struct ImportFlags {
 /// Loads the file, and prints the outcome.
 ///
 /// # Errors
-/// The file is unusable, it would overwrite data without `-replace`, or the load failed. The
+/// The file is unusable, it would overwrite data without `--replace`, or the load failed. The
 /// database is unchanged unless the error is [`ClientError::OutcomeUnknown`] or the node's message
 /// says otherwise.
 pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
@@ -71,7 +71,7 @@ pub fn load_into_empty(
 }
 
 /// Keeps a load that asks no question from overwriting the default database beside others, if that
-/// is selected only because `-database` is missing.
+/// is selected only because `--database` is missing.
 pub(crate) fn guard_default(
     cluster: &mut Cluster,
     flags: &ClusterFlags,
@@ -105,7 +105,7 @@ pub(crate) fn existing(
         });
     }
     let node = cluster.node();
-    // The name of a table lets the operator notice a forgotten -database.
+    // The name of a table lets the operator notice a forgotten --database.
     Ok(names.first().map(|first| match tables {
         Some(_) => format!("the existing table {} at {node}", names.join(", table ")),
         None => format!(

@@ -85,7 +85,7 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
         flags.yes,
         &format!(
             "{name} will be removed from the cluster and stop serving requests. It can rejoin if \
-             it is restarted with -join."
+             it is restarted with --join."
         ),
     )?;
     remove(&cluster, name, flags.force)?;
@@ -144,14 +144,17 @@ fn remove(cluster: &Cluster, name: &str, force: bool) -> Result<(), ClientError>
     }
 }
 
-/// Explains how to add a node. A node joins by starting with `-join`, so no request is needed.
+/// Explains how to add a node. A node joins by starting with `--join`, so no request is needed.
 fn print_join_instructions(members: &[Value], backup_flags: &Value) {
     let addresses = members.iter().map(|member| text(&member["addr"]));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
     let mut arguments = vec![addresses.join(",")];
     let backup_flags = backup_flags.as_array().into_iter().flatten();
     let backup_flags: Vec<_> = backup_flags.map(text).collect();
-    arguments.extend(backup_flags.iter().map(|word| shell_quote(word)));
+    // The status has pairs of a flag, with one dash, and its value.
+    for pair in backup_flags.chunks_exact(2) {
+        arguments.push(format!("-{} {}", pair[0], shell_quote(&pair[1])));
+    }
     let credentials = if arguments.len() > 1 {
         "\n\nThe node also needs the object store's credentials, and a copy of each file that \
          these flags name."
@@ -160,9 +163,10 @@ fn print_join_instructions(members: &[Value], backup_flags: &Value) {
     };
     let instructions = format!(
         "To add a node, run this on its machine, with its own ID and addresses:\
-         \n\n  wallaby serve -node-id NAME -http-addr HOST:4001 -raft-addr HOST:4002 -join {} data\
-         \n\nUse the same -cluster-key and -extensions-path as on the other nodes. For a read \
-         replica, add -raft-non-voter.{credentials}",
+         \n\n  wallaby serve --node-id NAME --http-addr HOST:4001 --raft-addr HOST:4002 --join {} \
+         data\
+         \n\nUse the same --cluster-key and --extensions-path as on the other nodes. For a read \
+         replica, add --raft-non-voter.{credentials}",
         arguments.join(" ")
     );
     let json = json!({ "join": addresses, "backup_flags": backup_flags });

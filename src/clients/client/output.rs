@@ -1,4 +1,4 @@
-//! Terminal output of the commands, as text or, with `-json`, as one JSON value per line.
+//! Terminal output of the commands, as text or, with `--json`, as one JSON value per line.
 //!
 //! Results go to stdout. Notes, warnings and errors go to stderr, so that they do not mix with the
 //! data. Write errors, such as a pipe that `head` has closed, are ignored.

@@ -30,7 +30,7 @@ pub(crate) fn with_password(user: String) -> Result<String, UsageError> {
     Ok(format!("{user}:{entered}"))
 }
 
-/// Shows `warning` and asks for confirmation, unless `-yes` was given. Fails if the user declines
+/// Shows `warning` and asks for confirmation, unless `--yes` was given. Fails if the user declines
 /// or stdin is not a terminal.
 pub(crate) fn confirm(is_confirmed: bool, warning: &str) -> Result<(), ClientError> {
     if is_confirmed {

@@ -40,7 +40,7 @@ pub struct RestoreFlags {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["to", "list"])]
     pub tables: Option<Vec<String>>,
-    /// Backup file (SQLite database or SQL dump), or archive URL as in -archive.
+    /// Backup file (SQLite database or SQL dump), or archive URL as in --archive.
     pub from: String,
     /// Output file for a restore from an archive, or a directory to write restored.db into. Without
     /// it, restore overwrites the live database after asking for confirmation.
@@ -270,7 +270,7 @@ pub(crate) fn load_backup(
     import::check(file)?;
     let mut replace = is_confirmed;
     let existing = || match import::existing(cluster, tables) {
-        // A cluster that awaits -auto-restore rejects queries, but accepts a load.
+        // A cluster that awaits --auto-restore rejects queries, but accepts a load.
         Err(error) if error.is_error_response() => Ok(Some(format!("any existing data ({error})"))),
         result => result,
     };

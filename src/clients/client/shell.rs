@@ -58,7 +58,7 @@ pub struct ShellFlags {
     /// The output mode.
     #[command(flatten)]
     pub mode: ModeFlags,
-    /// Show column names; -header=false hides them.
+    /// Show column names; --header=false hides them.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
         value_parser = switch, value_name = "BOOL")]
     pub header: Option<bool>,
@@ -80,7 +80,7 @@ pub struct ShellFlags {
     #[arg(long, value_name = "LEVEL", default_value = "weak")]
     pub level: String,
     /// Statement timeout; inside a transaction, the timeout for the write lock and the commit.
-    /// The server's -http-max-timeout limits it.
+    /// The server's --http-max-timeout limits it.
     #[arg(long, value_name = "DURATION", default_value = session::DEFAULT_TIMEOUT)]
     pub timeout: String,
     /// SQL statements or dot commands to run instead of reading stdin.

@@ -19,7 +19,7 @@ use crate::output::{note, report};
 use crate::switch::switch;
 use crate::table::table;
 
-/// How long `-wait` gives the nodes of `-host` to join. The list may also name former members.
+/// How long `--wait` gives the nodes of `--host` to join. The list may also name former members.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The flags of `wallaby status`.
@@ -28,11 +28,11 @@ pub struct StatusFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
-    /// Wait until the cluster is healthy and every node has caught up, or until -stop passes.
+    /// Wait until the cluster is healthy and every node has caught up, or until --stop passes.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub wait: bool,
-    /// Like -wait, but give up after this time.
+    /// Like --wait, but give up after this time.
     #[arg(long, value_name = "SECONDS")]
     pub wait_seconds: Option<u64>,
     /// Also fail, or keep waiting, if there is advice: a warning that breaks no promise.
@@ -40,7 +40,7 @@ pub struct StatusFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub strict: bool,
     /// Exit with status 0 only if this node can be stopped now, and say whether it can be wiped.
-    /// `.` is the node of -host.
+    /// `.` is the node of --host.
     #[arg(long, value_name = "NODE")]
     pub stop: Option<String>,
 }
@@ -48,7 +48,7 @@ pub struct StatusFlags {
 /// Prints the status of the cluster.
 ///
 /// # Errors
-/// No node is reachable, the cluster is not known to be healthy, or the node of `-stop` is needed.
+/// No node is reachable, the cluster is not known to be healthy, or the node of `--stop` is needed.
 /// In the latter cases the status is still printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
@@ -123,7 +123,7 @@ fn poll(cluster: &Cluster, flags: &StatusFlags) -> Result<Status, ClientError> {
     }
 }
 
-/// Says on stderr what `-wait` is waiting for, when that changes. A short wait is silent.
+/// Says on stderr what `--wait` is waiting for, when that changes. A short wait is silent.
 #[derive(Default)]
 struct Progress {
     shown: String,
@@ -313,7 +313,7 @@ impl Status {
         if self.outcome(flags).is_ok() {
             return match self.lagging(target) {
                 Some(member) => format!("{} to catch up", node_name("node", &text(&member["id"]))),
-                None => "the other nodes of -host to join".to_owned(),
+                None => "the other nodes of --host to join".to_owned(),
             };
         }
         if let Some(node) = self.node_to_stop(flags)
@@ -516,7 +516,7 @@ fn problem(finding: &Value) -> String {
         lines += &format!("\n  Databases ({}): {}", databases.len(), names.join(", "));
     }
     if databases.len() > NAMES_MAX {
-        lines += ", and more; -json and `wallaby database list` show all";
+        lines += ", and more; --json and `wallaby database list` show all";
     }
     format!("{lines}\n  Remedy: {remedy}")
 }
@@ -693,16 +693,16 @@ pub(crate) fn text(value: &Value) -> String {
 
 /// The most databases that one problem names.
 const NAMES_MAX: usize = 200;
-/// How long the command waits for pending checks without `-wait`. Most run within a few seconds of
+/// How long the command waits for pending checks without `--wait`. Most run within a few seconds of
 /// a start or an election, and a script that alerts on the exit status should not fire for that.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long the node waits for each member.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `-wait` is silent at first.
+/// How long `--wait` is silent at first.
 const NOTE_DELAY: Duration = Duration::from_secs(1);
-/// The longest time for which `-wait` withholds a new reason.
+/// The longest time for which `--wait` withholds a new reason.
 const NOTE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The shortest polling interval of `-wait`.
+/// The shortest polling interval of `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Boolean flags in the syntax of Go's flag package: `-json`, or `-json=false`.
+//! Boolean flags in the syntax of Go's flag package: `--json`, or `--json=false`.
 
 /// The value of a boolean flag is neither true nor false.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]

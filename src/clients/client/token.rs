@@ -42,7 +42,7 @@ enum Action {
         /// Whether libSQL clients start with foreign keys on; use =false for migrations.
         #[arg(long, require_equals = true, value_parser = switch, value_name = "BOOL")]
         libsql_foreign_keys: Option<bool>,
-        /// Timeout of the requests of libSQL clients (default: -libsql-timeout of the nodes).
+        /// Timeout of the requests of libSQL clients (default: --libsql-timeout of the nodes).
         #[arg(long, value_name = "DURATION")]
         libsql_timeout: Option<String>,
         /// Run the transactions of libSQL clients as BEGIN CONCURRENT. The application must retry
@@ -127,7 +127,7 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
         .json("/status?key=http.auth")
         .is_ok_and(|auth| auth == "disabled")
     {
-        warn("clients without a token have full access; start the nodes with -auth FILE");
+        warn("clients without a token have full access; start the nodes with --auth FILE");
     }
     Ok(())
 }

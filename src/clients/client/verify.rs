@@ -33,7 +33,7 @@ pub struct VerifyFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub quick: bool,
-    /// The URL of the archive, as in -archive.
+    /// The URL of the archive, as in --archive.
     pub archive: String,
 }
 

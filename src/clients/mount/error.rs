@@ -60,8 +60,8 @@ pub enum MountError {
     #[error(
         "both {file} and the cluster's database {database:?} have data, so nothing was changed. To \
          use the cluster's, move the file away, with any -wal beside it. To keep both, run \
-         `wallaby database create NAME` and mount with -database NAME. To overwrite the cluster's, \
-         first run `wallaby import -replace -database {database} {file}`"
+         `wallaby database create NAME` and mount with --database NAME. To overwrite the \
+         cluster's, first run `wallaby import --replace --database {database} {file}`"
     )]
     BothHaveData {
         /// The local file.
@@ -72,7 +72,7 @@ pub enum MountError {
     /// The record at a path names another database.
     #[error(
         "{path} belongs to a database named {recorded:?}, and this is another one, so nothing was \
-         changed. Mount it with -database {recorded}, and check -host. If that database was lost \
+         changed. Mount it with --database {recorded}, and check --host. If that database was lost \
          or deleted, restore it from the archive. Only if the application is to leave that data \
          behind, and use this database instead, run `{rebind}`"
     )]
@@ -87,7 +87,7 @@ pub enum MountError {
     /// The database has the identity in the record at a path, but is another copy.
     #[error(
         "{path} was last mounted from {recorded}, and {found} has another copy of its database, so \
-         nothing was changed; check every address in -host. To use that copy from now on, without \
+         nothing was changed; check every address in --host. To use that copy from now on, without \
          the writes that it lacks, run `{rebind}`"
     )]
     OtherCopy {
@@ -103,33 +103,33 @@ pub enum MountError {
     /// The database of this path has lost its tables. Has the command that rebinds the path.
     #[error(
         "the database of {0} had tables, and is now empty; restore its data. To begin again \
-         without that, run `{1}`, and then mount with -create"
+         without that, run `{1}`, and then mount with --create"
     )]
     Emptied(PathBuf, String),
     /// An application would take the database of this path for a new installation.
     #[error(
-        "neither {0} nor the cluster's database has tables. Check the path, -database and -host, \
-         and begin on the host that has the data. For a new installation, pass -create once"
+        "neither {0} nor the cluster's database has tables. Check the path, --database and --host, \
+         and begin on the host that has the data. For a new installation, pass --create once"
     )]
     Empty(PathBuf),
     /// Neither this path nor the cluster connects the command with the tables of the database.
     #[error(
         "{0} is a new path, and no mount has run a command on this database, so its tables may be \
-         another application's. Check -database and -host. If both are right, pass -create once"
+         another application's. Check --database and --host. If both are right, pass --create once"
     )]
     Unclaimed(PathBuf),
     /// The command seems to be another application. Has the command that rebinds the path.
     #[error(
         "the application on this database uses another file name, so this mount cannot be its \
          standby. For a second application, run `wallaby database create NAME` and mount with \
-         -database NAME. If the file was renamed, stop the other mounts, and run `{0}`"
+         --database NAME. If the file was renamed, stop the other mounts, and run `{0}`"
     )]
     OtherFile(String),
     /// The local file could not be loaded into the cluster, and is still in its place.
     #[error("cannot adopt {0}: {1}")]
     Adoption(PathBuf, BoxError),
-    /// The value of `-health-url` is unusable.
-    #[error("-health-url needs a URL such as http://localhost:8000/health, and not {0:?}")]
+    /// The value of `--health-url` is unusable.
+    #[error("--health-url needs a URL such as http://localhost:8000/health, and not {0:?}")]
     HealthUrl(String),
     /// `wallaby lease move` has failed.
     #[error("cannot move the lease of database {database}: {cause}")]
@@ -140,10 +140,10 @@ pub enum MountError {
         cause: String,
     },
     /// Another mount uses the cache directory.
-    #[error("another mount uses the cache {0}; stop that mount, or pass another -cache")]
+    #[error("another mount uses the cache {0}; stop that mount, or pass another --cache")]
     CacheInUse(PathBuf),
     /// There is no default for the cache directory, or it is inside the mount point.
-    #[error("the mount needs a directory for its copy, outside the mount point; pass -cache DIR")]
+    #[error("the mount needs a directory for its copy, outside the mount point; pass --cache DIR")]
     NoCache,
     /// The first copy of the database could not be made. The inner error gives the cause and the
     /// remedy.
@@ -157,7 +157,7 @@ pub enum MountError {
     Node(String, BoxError),
     /// The credentials give no access to the default database. The fields are the node's URL and
     /// its reason.
-    #[error("cannot use {0}: {1}. For a token or a user of a named database, pass -database NAME")]
+    #[error("cannot use {0}: {1}. For a token or a user of a named database, pass --database NAME")]
     Unauthorized(String, BoxError),
     /// The nodes no longer serve a named database to this mount.
     #[error("it was deleted, or the mount has lost access to it ({0})")]

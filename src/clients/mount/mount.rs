@@ -166,7 +166,7 @@ impl MountSetup {
             bytes += file.bytes();
             let cache = &self.point.cache;
             wallaby_platform::check_free_space(cache, bytes).map_err(|error| {
-                let reason = format!("in {}, {error}, or choose another -cache", cache.display());
+                let reason = format!("in {}, {error}, or choose another --cache", cache.display());
                 MountError::Adoption(file.path().to_owned(), reason.into())
             })?;
         }
@@ -281,7 +281,7 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         nodes.find_leader(Purpose::Control).await?;
     }
     tracing::info!(cache = %point.cache.display(), "updating the local copy");
-    let unusable = MountError::io(format!("use {} as -cache", point.cache.display()));
+    let unusable = MountError::io(format!("use {} as --cache", point.cache.display()));
     let cache = Cache::open(&point.cache.join(name), found.cluster, found.page_size);
     let right = match setup.config.command {
         Some(_) => WriteRight::Standby,

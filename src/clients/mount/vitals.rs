@@ -226,7 +226,7 @@ impl Vitals {
     }
 }
 
-pub(crate) const HUNG: &str = "the disk of -cache does not respond";
+pub(crate) const HUNG: &str = "the disk of --cache does not respond";
 const EMPTIED: &str = "its database had tables, and is now empty; restore the data";
 const NO_TABLES: &str = "its command has created no table; if the application rejects an empty \
     database, stop the mount, delete the file, and run the application once without Wallaby";

@@ -18,9 +18,9 @@ pub enum MemberChangeError {
     NotLeader,
     #[error("the node's Raft id is registered under the name {0:?}")]
     NameMismatch(String),
-    #[error("the leader cannot reach the node at its advertised address {0} (-raft-adv-addr)")]
+    #[error("the leader cannot reach the node at its advertised address {0} (--raft-adv-addr)")]
     Unreachable(String),
-    #[error("node {name:?} is already running at {addr}; use a different -node-id")]
+    #[error("node {name:?} is already running at {addr}; use a different --node-id")]
     DuplicateName { name: String, addr: String },
     #[error("the node was removed while it was joining")]
     RemovedWhileJoining,

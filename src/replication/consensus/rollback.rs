@@ -235,7 +235,7 @@ impl RollbackGuard {
             tracing::warn!(
                 %error,
                 "this node does not follow the leader until it can connect to it; check that UDP \
-                 passes in both directions, and that -join names a running member"
+                 passes in both directions, and that --join names a running member"
             );
         }
     }

@@ -117,7 +117,7 @@ impl fmt::Display for Applied {
 /// Information about a cluster member, stored in the membership under its Raft id.
 #[derive(Clone, Debug, Default, Eq, Hash, PartialEq)]
 pub struct Member {
-    /// The name given with `-node-id`.
+    /// The name given with `--node-id`.
     pub name: String,
     /// The `host:port` that other nodes connect to.
     pub raft_addr: String,

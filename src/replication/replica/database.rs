@@ -136,7 +136,7 @@ impl Database {
         Group { slot: &self.slot }
     }
 
-    /// What `-auto-restore` needs.
+    /// What `--auto-restore` needs.
     #[must_use]
     pub fn restoring(&self) -> Restoring<'_> {
         Restoring { slot: &self.slot }

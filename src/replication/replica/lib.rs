@@ -10,7 +10,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `forwarding` | finds the leader, and sends it the requests that need it |
-//! | `restore`, `genesis` | blocks clients until `-auto-restore` is done; creates the database |
+//! | `restore`, `genesis` | blocks clients until `--auto-restore` is done; creates the database |
 //! | `reads` | runs reads at each consistency level |
 //! | `mount_registry` | what the leader knows about each connected mount |
 //! | `settings_leader` | commits changes of the settings |

@@ -46,7 +46,7 @@ use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::BoxFuture;
 use wallaby_wal::ClusterVersion;
 
-/// The file name after `-rebind`: the database has an application, which may use any name. No
+/// The file name after `--rebind`: the database has an application, which may use any name. No
 /// checksum has this value, because they have 32 bits.
 const ANY_FILE: u64 = u64::MAX;
 

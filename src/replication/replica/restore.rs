@@ -1,16 +1,16 @@
-//! Blocks access to a new cluster until `-auto-restore` has loaded its database.
+//! Blocks access to a new cluster until `--auto-restore` has loaded its database.
 //!
 //! Writes are rejected: an application that finds no tables creates them, and then either its
 //! writes or the backup would be lost. Backups are rejected, because the empty database could
 //! overwrite the backup being restored. Reads are rejected, because an empty result would be wrong.
-//! A node that was started without `-auto-restore` learns from the leader that a restore is
+//! A node that was started without `--auto-restore` learns from the leader that a restore is
 //! pending.
 //!
 //! Before the first leader creates the empty database, it asks the voters whether one of them has
 //! the flag, and records the result in that log entry. From then on no node serves the empty
 //! database, even after a failover or restart, and a leader without the flag transfers leadership
 //! to a voter that has it. A load ends the wait. So does restarting those voters without the flag,
-//! unless they have `-cluster-exists`.
+//! unless they have `--cluster-exists`.
 //! A node that joins an existing cluster with the flag has no effect on the others.
 
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub(crate) struct Restore {
     awaits_restore: Arc<AtomicBool>,
     /// The cluster was created without a restore, or the restore is complete or cancelled.
     is_over: AtomicBool,
-    /// With `-cluster-exists`, only a load ends the wait.
+    /// With `--cluster-exists`, only a load ends the wait.
     can_be_cancelled: bool,
 }
 
@@ -137,7 +137,7 @@ impl Restore {
                 Restorer::None if self.can_be_cancelled && self.consensus.leader().is_some() => {
                     if self.consensus.raft().is_leader() && self.cluster_awaits_restore() {
                         tracing::warn!(
-                            "no voter has -auto-restore any more; the database stays empty"
+                            "no voter has --auto-restore any more; the database stays empty"
                         );
                     }
                     break;
@@ -186,4 +186,4 @@ const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
 /// All voters have just taken part in the bootstrap. One that dies now must not block the cluster.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const PENDING: &str =
-    "the database is being restored (-auto-restore); see the leader's log";
+    "the database is being restored (--auto-restore); see the leader's log";

@@ -32,7 +32,7 @@ use wallaby_store::writer_thread::{Job, WriterHandle};
 /// For whom a scrub runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ScrubMode {
-    /// The scrub reads at `-scrub-rate`, and does nothing if that is 0.
+    /// The scrub reads at `--scrub-rate`, and does nothing if that is 0.
     Background,
     /// An operator waits, so the scrub reads as fast as the disk allows.
     Requested,

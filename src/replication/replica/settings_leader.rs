@@ -1,6 +1,6 @@
 //! Changes the replicated settings on the leader, for clients and for the flags of the members.
 //!
-//! `-cdc-config` on any member enables change data capture. `-fk` turns foreign key enforcement
+//! `--cdc-config` on any member enables change data capture. `--fk` turns foreign key enforcement
 //! back on, but `PRAGMA foreign_keys=OFF` lasts as long as any voter that was running at the time
 //! still runs. A failover in the middle of a schema migration therefore does not enable cascading
 //! deletes, while a full or rolling restart does restore the flag.
@@ -84,7 +84,7 @@ impl SettingsLeader {
             SettingsRequest::Report | SettingsRequest::AdoptClusterVersion
         ) {
             self.consensus.leading().ok_or(LeaderError::NotLeader)?;
-            // The identity follows a load at once, before `-auto-restore` has noticed that.
+            // The identity follows a load at once, before `--auto-restore` has noticed that.
             if !matches!(request, SettingsRequest::Identity(..)) {
                 self.restore.check_restored()?;
             }
@@ -143,7 +143,11 @@ impl SettingsLeader {
         applied.await.map_err(|error| match error {
             LeaderError::NotLeader => error,
             LeaderError::Rejected(error) => {
-                let flag = if starts_webhook { "-cdc-config" } else { "-fk" };
+                let flag = if starts_webhook {
+                    "--cdc-config"
+                } else {
+                    "--fk"
+                };
                 RequestError::NotCommitted(format!("applying {flag} failed: {error}")).into()
             }
         })
@@ -153,7 +157,7 @@ impl SettingsLeader {
         self.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
     }
 
-    /// Whether this node was started with `-fk` after enforcement was turned off.
+    /// Whether this node was started with `--fk` after enforcement was turned off.
     pub(crate) fn awaits_foreign_keys(&self) -> bool {
         self.settings.contradicts_flag() && !self.settings.has_seen_pragma()
     }
@@ -218,14 +222,14 @@ impl SettingsLeader {
             if let Some(offset) = reports.iter().position(has_webhook) {
                 let name = &members[offset].name;
                 return Err(LeaderError::Rejected(RequestError::InvalidInput(format!(
-                    "member {name} needs change data capture; restart it without -cdc-config first"
+                    "member {name} needs change data capture; restart it without --cdc-config first"
                 ))));
             }
         }
         self.commit(Change::DisableCapture, timeout).await
     }
 
-    /// Restores `-fk` if a majority of the voters responds, and none of those predates the pragma.
+    /// Restores `--fk` if a majority of the voters responds, and none of those predates the pragma.
     async fn restore_foreign_keys(&self) -> Result<(), LeaderError> {
         let change = Change::RestoreForeignKeys(self.settings.get().foreign_keys_time);
         if !self.awaits_foreign_keys() {

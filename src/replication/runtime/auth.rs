@@ -164,7 +164,7 @@ pub struct SessionOptions {
     pub level: SessionLevel,
     /// Whether a session starts with foreign keys on, as it does by default.
     pub foreign_keys: Option<bool>,
-    /// Replaces `-libsql-timeout`.
+    /// Replaces `--libsql-timeout`.
     pub timeout: Option<Duration>,
     /// Whether BEGIN and BEGIN IMMEDIATE mean BEGIN CONCURRENT.
     pub is_concurrent: bool,

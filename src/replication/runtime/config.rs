@@ -369,7 +369,7 @@ pub fn check(options: &DatabaseConfig) -> Result<(), Error> {
         return invalid("bootstrapping only applicable to voting nodes".to_owned());
     }
     if options.bootstrap_expect > 1 && options.join.is_empty() && options.discovery.is_none() {
-        return invalid("-bootstrap-expect needs the addresses of the nodes in -join".to_owned());
+        return invalid("--bootstrap-expect needs the addresses of the nodes in --join".to_owned());
     }
     Ok(())
 }

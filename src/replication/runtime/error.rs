@@ -80,4 +80,4 @@ impl Error {
 
 /// The advice for a node with corrupt files. Its peers have a complete copy of the data.
 pub const REBUILD: &str = "rebuild the node from its peers: stop it, move its data \
-     directory away, and start it again with -join and the address of a peer";
+     directory away, and start it again with --join and the address of a peer";

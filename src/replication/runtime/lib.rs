@@ -8,7 +8,7 @@
 //! | `auth` | users, permissions, logins and the audit log |
 //! | `peers` | requests between nodes, and their encoding |
 //! | `tasks` | background tasks, timers and blocking work |
-//! | `memory` | the ledger that divides `-memory-limit`, and its budgets |
+//! | `memory` | the ledger that divides `--memory-limit`, and its budgets |
 //! | `health` | the checks and promises of the status, and their evidence |
 //! | `status` | what a node reports: its state, counters and events |
 

@@ -49,7 +49,7 @@ impl MemberRole {
 pub struct MemberStatus {
     /// The Raft id.
     pub raft_id: u64,
-    /// `-node-id`, or the advertised Raft address.
+    /// `--node-id`, or the advertised Raft address.
     pub name: String,
     /// Advertised Raft address, `host:port`.
     pub raft_addr: String,
@@ -149,7 +149,7 @@ pub struct NodeStatus {
     pub archive: Option<ArchiveStatus>,
     /// The Raft id.
     pub raft_id: u64,
-    /// `-node-id`.
+    /// `--node-id`.
     pub name: String,
     /// Cluster id, 32 hex digits; empty while unassigned.
     pub cluster_id: String,

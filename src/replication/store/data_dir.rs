@@ -70,8 +70,8 @@ pub fn check_auth(options: &DatabaseConfig, has_users: bool) -> Result<(), Error
         return Ok(());
     }
     Err(Error::Configuration(
-        "this node has required a login, but -auth is missing; start it with the users file, or \
-         with `-auth off` to give every client full access"
+        "this node has required a login, but --auth is missing; start it with the users file, or \
+         with `--auth off` to give every client full access"
             .to_owned(),
     ))
 }
@@ -173,7 +173,7 @@ pub fn expect_no_foreign_copy(dir: &Path, joined: Option<ClusterId>) -> Result<(
     let action = joined.map_or("start", |_| "join");
     Err(Error::Configuration(format!(
         "this node would {action} a new cluster without the data in {}, which it saved when its \
-         files were deleted. Move the data directory aside and keep it. Then -join the old \
+         files were deleted. Move the data directory aside and keep it. Then --join the old \
          cluster if it still runs, or see `wallaby help files`",
         copy.display()
     )))

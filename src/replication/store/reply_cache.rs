@@ -235,7 +235,7 @@ impl ReplyCache {
         let is_forgotten =
             horizon > replay.open_at_index && !wallaby_mutants::is(Bug::ExpiredTransactionRuns);
         if is_forgotten && replay.may_repeat_writes {
-            let reason = "it paused for a minute, for more commits than -memory-limit lets the \
+            let reason = "it paused for a minute, for more commits than --memory-limit lets the \
                  leader remember, or while the database was reopened";
             Err(expired(reason, segment.may_commit()))
         } else if is_replaced && (replay.may_repeat_writes || replay.history.steps().count() > 0) {

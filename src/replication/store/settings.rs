@@ -42,7 +42,7 @@ use wallaby_wal::{
 pub enum Change {
     /// A client's `PRAGMA foreign_keys`.
     ForeignKeys(bool, CommitTime),
-    /// Restores `-fk`, unless a client has set the pragma again since this time.
+    /// Restores `--fk`, unless a client has set the pragma again since this time.
     RestoreForeignKeys(CommitTime),
     /// Starts change data capture, unless it is running.
     EnableCapture,
@@ -196,7 +196,7 @@ pub struct SettingsStore {
     /// The content of the file. Locked during disk I/O.
     saved: Mutex<Vec<u8>>,
     dir: PathBuf,
-    /// The value of `-fk`.
+    /// The value of `--fk`.
     foreign_keys_flag: bool,
     /// The next replica of this process takes this over, because reopening is not a restart.
     pub history: Mutex<PragmaHistory>,
@@ -337,7 +337,7 @@ impl SettingsStore {
         self.foreign_keys.load(Ordering::Acquire)
     }
 
-    /// Whether a client has turned enforcement off although this node has `-fk`.
+    /// Whether a client has turned enforcement off although this node has `--fk`.
     pub fn contradicts_flag(&self) -> bool {
         self.foreign_keys_flag && !self.enforces_foreign_keys()
     }

@@ -388,5 +388,5 @@ pub fn ended_earlier() -> StepError {
 }
 
 /// The reason of a transaction that is [`lost`] to relieve SQLite's heap.
-pub(crate) const HELD_MEMORY: &str = "its database held too much memory (-memory-limit)";
+pub(crate) const HELD_MEMORY: &str = "its database held too much memory (--memory-limit)";
 const SQL_CHARS_MAX: usize = 200;

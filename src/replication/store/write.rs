@@ -222,7 +222,7 @@ impl WriteQueue {
     pub fn request_lock(self: &Arc<Self>, request: LockRequest, waiters_max: usize) {
         let client = request.client();
         let is_full = |lanes: &Lanes| lanes.begins() >= waiters_max;
-        let full = || overloaded(format!("-transaction-max-waiters is {waiters_max}"));
+        let full = || overloaded(format!("--transaction-max-waiters is {waiters_max}"));
         let mut state = self.state.lock();
         if is_full(&state.lanes) {
             state.lanes.remove_cancelled();

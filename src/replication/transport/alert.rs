@@ -50,9 +50,9 @@ fn certificate(code: u64) -> Option<&'static str> {
         CERTIFICATE_EXPIRED => "has expired, or is not valid yet",
         UNKNOWN_CA | DECRYPT_ERROR => {
             "is signed by an untrusted CA; check that both nodes use the same cluster key, or \
-             that each node's -node-ca-cert includes the other's CA"
+             that each node's --node-ca-cert includes the other's CA"
         }
-        ACCESS_DENIED => "has a common name that does not match -node-verify-common-name",
+        ACCESS_DENIED => "has a common name that does not match --node-verify-common-name",
         _ => return None,
     })
 }

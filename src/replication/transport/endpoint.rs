@@ -777,5 +777,5 @@ const NO_LONGER_TRUSTED: &str = "the certificate presented on this connection is
 
 const NOT_LOOPBACK: &str = "cannot bind a non-loopback address without a cluster key or \
     certificates, because anyone who can reach this port has full access to the data; create a \
-    key with `wallaby keygen` and pass `-cluster-key FILE` to every node, use -node-cert and \
-    -node-key, or pass `-insecure-cluster`";
+    key with `wallaby keygen` and pass `--cluster-key FILE` to every node, use --node-cert and \
+    --node-key, or pass `--insecure-cluster`";

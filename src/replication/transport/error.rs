@@ -42,7 +42,7 @@ pub enum TransportError {
         what: String,
     },
     /// A certificate, key or CA file cannot be loaded.
-    #[error("-{flag} {}: {reason}", file.display())]
+    #[error("--{flag} {}: {reason}", file.display())]
     CertificateFile {
         /// The flag that names the file.
         flag: &'static str,
@@ -52,13 +52,13 @@ pub enum TransportError {
         reason: String,
     },
     /// The TLS library rejects the certificate and private key, typically as mismatched.
-    #[error("-node-cert and -node-key cannot be used: {reason}")]
+    #[error("--node-cert and --node-key cannot be used: {reason}")]
     InvalidKeyPair {
         /// The underlying error.
         reason: String,
     },
     /// There is no root certificate to verify peers against.
-    #[error("no trusted CA to verify peers against ({reason}); set -node-ca-cert")]
+    #[error("no trusted CA to verify peers against ({reason}); set --node-ca-cert")]
     NoTrustedCa {
         /// The underlying error.
         reason: String,

@@ -1,7 +1,7 @@
 //! Peer authentication with certificates supplied by the operator instead of a cluster key.
 //!
-//! This implements rqlited's `-node-cert`, `-node-key`, `-node-ca-cert` and verification flags. A
-//! node uses the same certificate as client and as server. Unlike certificates derived from the
+//! This implements rqlited's `--node-cert`, `--node-key`, `--node-ca-cert` and verification flags.
+//! A node uses the same certificate as client and as server. Unlike certificates derived from the
 //! cluster key, these contain no Raft id, so the id in the hello is not authenticated: all holders
 //! of an accepted certificate are trusted equally.
 

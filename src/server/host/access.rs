@@ -115,7 +115,7 @@ impl Access<'_> {
             WARNING.call_once(|| {
                 tracing::warn!(
                     "a token was issued, but clients without one have full access to every \
-                     database; to isolate tenants, start the nodes with -auth"
+                     database; to isolate tenants, start the nodes with --auth"
                 );
             });
         }

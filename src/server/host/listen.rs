@@ -23,7 +23,7 @@ pub(crate) fn listen(config: &HostConfig, default: &ClaimedDirectory) -> Result<
     {
         tracing::warn!(
             raft_addr = config.node.raft_addr,
-            "-node-verify-client is not set: anyone who can reach this address can act as a \
+            "--node-verify-client is not set: anyone who can reach this address can act as a \
              cluster node and read or modify the database"
         );
     }
@@ -51,7 +51,7 @@ pub(crate) fn listen(config: &HostConfig, default: &ClaimedDirectory) -> Result<
 fn resolve(addr: &str) -> Result<SocketAddr, Error> {
     let wrong = |reason: &dyn std::fmt::Display| {
         Error::Configuration(format!(
-            "invalid listen address {addr:?} (-raft-addr): {reason}"
+            "invalid listen address {addr:?} (--raft-addr): {reason}"
         ))
     };
     let mut addrs = addr.to_socket_addrs().map_err(|error| wrong(&error))?;

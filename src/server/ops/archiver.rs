@@ -1,4 +1,4 @@
-//! `-archive`: the leader uploads its log every second, and page files periodically. Writes never
+//! `--archive`: the leader uploads its log every second, and page files periodically. Writes never
 //! wait for the archive.
 //!
 //! | Module | Responsibility |

@@ -1,4 +1,4 @@
-//! `-auto-backup`: the leader periodically uploads a full backup if the database has changed. The
+//! `--auto-backup`: the leader periodically uploads a full backup if the database has changed. The
 //! configuration file has rqlite's format.
 //!
 //! A backup of other data is never destroyed (see `ownership`). Between backups every node probes
@@ -22,7 +22,7 @@ use wallaby_runtime::health::reported::Watchdog;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::status::counters::NodeCounter;
 
-/// The settings of the `-auto-backup` file.
+/// The settings of the `--auto-backup` file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AutoBackupOptions {
     /// The destination.
@@ -135,13 +135,13 @@ impl Task {
         }
     }
 
-    /// Warns of named databases without any backup, unless `-archive off` accepts that.
+    /// Warns of named databases without any backup, unless `--archive off` accepts that.
     fn uncovered(&self) -> Option<Problem> {
         self.database.group().catalog()?;
         matches!(self.database.config().backups.archive, BackupSetting::Unset).then(|| {
             Problem::warning(
-                "-auto-backup copies only the default database, so named databases have no backup",
-                "Start the nodes with -archive URL, or with -archive off to accept this.",
+                "--auto-backup copies only the default database, so named databases have no backup",
+                "Start the nodes with --archive URL, or with --archive off to accept this.",
             )
         })
     }
@@ -290,7 +290,7 @@ impl Task {
         })?;
         tracing::warn!(
             copy = self.backup_store.key(&prefix),
-            "taking over the -auto-backup path; kept a copy of the existing backup"
+            "taking over the --auto-backup path; kept a copy of the existing backup"
         );
         Ok(())
     }
@@ -304,7 +304,7 @@ impl Task {
                  backups go to {fallback}."
             ),
             "If this cluster should have that data, load the backup with `wallaby restore`. \
-             Otherwise move the backup away, or give -auto-backup another path.",
+             Otherwise move the backup away, or give --auto-backup another path.",
         )
     }
 
@@ -318,7 +318,7 @@ impl Task {
     }
 
     fn watchdog(&self) -> Watchdog {
-        let cause = format!("The -auto-backup store has made no progress for {HANG_TIMEOUT:?}.");
+        let cause = format!("The --auto-backup store has made no progress for {HANG_TIMEOUT:?}.");
         let problem = Problem::critical(cause, STORE_REMEDY);
         self.database
             .monitor()
@@ -343,7 +343,7 @@ impl Write for WatchedWriter<'_> {
 }
 
 const STORE_REMEDY: &str = "Check that the store is reachable and has space, and that the \
-    credentials in the -auto-backup file can read and write the backup's directory.";
+    credentials in the --auto-backup file can read and write the backup's directory.";
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Together with the store client's retries, this reports a failure within 10 seconds.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);

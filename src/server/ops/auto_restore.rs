@@ -1,4 +1,5 @@
-//! `-auto-restore`: initializes a new cluster from a backup or from the newest state of an archive.
+//! `--auto-restore`: initializes a new cluster from a backup or from the newest state of an
+//! archive.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -44,13 +45,13 @@ enum AutoRestoreError {
     #[error("the backup is empty")]
     Empty,
     #[error(
-        "the nodes have no data and the archive is empty, although -cluster-exists is set; check \
+        "the nodes have no data and the archive is empty, although --cluster-exists is set; check \
          that the volumes are mounted"
     )]
     EmptyArchive,
-    #[error("the archived cluster required a login, but -auth is missing")]
+    #[error("the archived cluster required a login, but --auth is missing")]
     MissingAuth,
-    #[error("the -archive {0} already has data, which the source of -auto-restore may lack")]
+    #[error("the --archive {0} already has data, which the source of --auto-restore may lack")]
     UsedArchive(String),
 }
 
@@ -77,8 +78,8 @@ pub fn restore(
     replaces_original: bool,
 ) -> BackgroundThread {
     let pending = Problem::warning(
-        "the node serves no data until the leader has completed -auto-restore",
-        "Wait for the restore, or cancel it by restarting the nodes without -auto-restore.",
+        "the node serves no data until the leader has completed --auto-restore",
+        "Wait for the restore, or cancel it by restarting the nodes without --auto-restore.",
     );
     database.monitor().report(Check::AutoRestore, Some(pending));
     let task = Task {
@@ -126,7 +127,7 @@ impl Task {
                 AutoRestoreError::UsedArchive(_) => ARCHIVE_REMEDY,
                 _ => REMEDY,
             };
-            let problem = Problem::critical(format!("-auto-restore failed: {error}"), remedy);
+            let problem = Problem::critical(format!("--auto-restore failed: {error}"), remedy);
             self.database
                 .monitor()
                 .report(Check::AutoRestore, Some(problem));
@@ -140,7 +141,7 @@ impl Task {
     }
 
     fn attempt(&self) -> Result<(), AutoRestoreError> {
-        let cause = format!("-auto-restore has made no progress for {HANG_TIMEOUT:?}");
+        let cause = format!("--auto-restore has made no progress for {HANG_TIMEOUT:?}");
         let watchdog = self.database.monitor().watchdog(
             Check::AutoRestore,
             HANG_TIMEOUT,
@@ -182,7 +183,7 @@ impl Task {
         drop(watchdog);
         self.load(upload, archived)?;
         let restoring = self.database.restoring();
-        restoring.record_event("restored by -auto-restore");
+        restoring.record_event("restored by --auto-restore");
         let foreign_keys = self.database.monitor().status().foreign_keys;
         let change_capture = self
             .database
@@ -260,7 +261,7 @@ impl Task {
             .runtime
             .block_on(self.database.restoring().adopt(path))?;
         for warning in &restored.warnings {
-            tracing::warn!("-auto-restore: {warning}");
+            tracing::warn!("--auto-restore: {warning}");
         }
         let timeline = restored.timeline;
         let last_commit = wallaby_archive::timestamp::text(restored.time);
@@ -345,14 +346,14 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
                       Alternatively, load another state with `wallaby restore`, or \
-                      start empty, without -auto-restore and -cluster-exists.";
+                      start empty, without --auto-restore and --cluster-exists.";
 const ARCHIVE_REMEDY: &str = "To recover the cluster that wrote that archive, restart the nodes \
-                              with its URL in -auto-restore. To start from the other source, \
-                              restart them with a new -archive URL.";
-const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `-auth off` to give \
+                              with its URL in --auto-restore. To start from the other source, \
+                              restart them with a new --archive URL.";
+const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `--auth off` to give \
                            every client full access.";
-const NAME_REMEDY: &str = "To recover that cluster, restart with its -cluster-name. To make a copy \
-                           of it, set -auto-restore-name to that name, and use another -archive \
-                           and -auto-backup than the original.";
+const NAME_REMEDY: &str = "To recover that cluster, restart with its --cluster-name. To make a \
+                           copy of it, set --auto-restore-name to that name, and use another \
+                           --archive and --auto-backup than the original.";
 /// The file that marks a data directory as awaiting a restore.
 pub const PENDING: &str = "auto-restore.pending";

@@ -39,7 +39,7 @@ pub struct DatabaseOperations {
 }
 
 impl DatabaseOperations {
-    /// `own` is `-archive`. `source` is the archive of `-auto-restore`, if that is another one.
+    /// `own` is `--archive`. `source` is the archive of `--auto-restore`, if that is another one.
     #[must_use]
     pub fn new(
         own: Option<(Store, ArchiveOptions)>,
@@ -139,7 +139,7 @@ impl Operations for DatabaseOperations {
         Box::pin(async move {
             let is_fork = request.successor.is_none();
             if self.archives.own.is_none() && (is_fork || self.archives.source.is_none()) {
-                let reason = "this operation needs an archive; start the nodes with -archive";
+                let reason = "this operation needs an archive; start the nodes with --archive";
                 return Err(DatabaseError::Invalid(reason.to_owned()));
             }
             if request.source.is_none() {

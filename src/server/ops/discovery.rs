@@ -4,8 +4,8 @@
 //!
 //! | Mode | Bootstrapped by | Other nodes join |
 //! |---|---|---|
-//! | `dns` | `-bootstrap-expect` nodes together | the A and AAAA records of a name |
-//! | `dns-srv` | `-bootstrap-expect` nodes together | the SRV records of a service |
+//! | `dns` | `--bootstrap-expect` nodes together | the A and AAAA records of a name |
+//! | `dns-srv` | `--bootstrap-expect` nodes together | the SRV records of a service |
 //! | `consul-kv` | the node that creates the key | the leader named in the key |
 //! | `etcd-kv` | the node that creates the key | the leader named in the key |
 
@@ -40,7 +40,7 @@ pub struct DiscoveryOptions {
     pub key: String,
     /// Inline JSON or the path of a JSON file. Empty selects the defaults.
     pub config: String,
-    /// The node's name (`-node-id`).
+    /// The node's name (`--node-id`).
     pub name: String,
     /// The advertised Raft address.
     pub raft_addr: String,

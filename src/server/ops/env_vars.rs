@@ -4,10 +4,10 @@
 /// The forms of variable reference that a configuration accepts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Syntax {
-    /// `${NAME}` only; any other `$` is literal. Used by `-disco-config`.
+    /// `${NAME}` only; any other `$` is literal. Used by `--disco-config`.
     Braced,
     /// `${NAME}` and `$NAME`, like Go's `os.ExpandEnv`, except that a `$` without a name is
-    /// dropped. Used by the files of `-auto-backup` and `-auto-restore`.
+    /// dropped. Used by the files of `--auto-backup` and `--auto-restore`.
     Shell,
 }
 

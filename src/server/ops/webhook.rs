@@ -1,4 +1,4 @@
-//! `-cdc-config`: the leader posts row changes to a webhook, in rqlite's format.
+//! `--cdc-config`: the leader posts row changes to a webhook, in rqlite's format.
 //!
 //! The Raft log is the queue. The leader periodically replicates the index that the receiver has
 //! accepted, every node retains its log from there, and the next leader continues from there.

@@ -1,4 +1,4 @@
-//! Storage for the single-file backups of rqlite's `-auto-backup` and `-auto-restore`.
+//! Storage for the single-file backups of rqlite's `--auto-backup` and `--auto-restore`.
 //!
 //! A backup can carry a one-line label. In a bucket it is the object's metadata `wallaby-owner`. In
 //! a directory it is in `.NAME.owner`, followed by the backup's size and modification time.

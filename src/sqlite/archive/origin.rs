@@ -10,9 +10,9 @@ use crate::store::Store;
 /// The configuration of the cluster whose data a restore returns.
 #[derive(Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Origin {
-    /// The cluster's `-archive`, without the options that only say how to reach the store.
+    /// The cluster's `--archive`, without the options that only say how to reach the store.
     location: String,
-    /// Whether the cluster had `-auth`.
+    /// Whether the cluster had `--auth`.
     pub requires_login: bool,
 }
 

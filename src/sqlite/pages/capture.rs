@@ -223,7 +223,7 @@ pub enum FullReason {
     /// The transaction exceeds the size limit.
     #[error(
         "transaction too large: it changes more than {bytes_max} bytes of pages \
-         (-max-transaction-bytes) and was rolled back; split it into smaller transactions"
+         (--max-transaction-bytes) and was rolled back; split it into smaller transactions"
     )]
     TooLarge {
         /// The limit, in bytes of WAL frames.

@@ -63,7 +63,7 @@ const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
 pub(crate) const SQLITE_QUOTES_HINT: &str = "should this be a string literal in single-quotes?";
 pub(crate) const QUOTES_HINT: &str = "is the column's name mistyped? A string needs single quotes. \
     If the SQL cannot be changed, allow double-quoted strings in the shell (.dbconfig dqs on), in \
-    the console, or for libSQL's clients (-libsql-double-quoted-strings)";
+    the console, or for libSQL's clients (--libsql-double-quoted-strings)";
 
 /// The options under which a text runs.
 #[derive(Clone, Copy, Debug)]
@@ -783,7 +783,7 @@ fn out_of_memory(is_read: bool) -> Failure {
     };
     let message = format!(
         "out of memory: the statement{or_undo} needs more than the node can give it now; {less}, \
-         retry when the node is less busy, or raise -memory-limit"
+         retry when the node is less busy, or raise --memory-limit"
     );
     Failure::new(ffi::SQLITE_NOMEM, message)
 }

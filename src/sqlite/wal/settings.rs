@@ -41,7 +41,7 @@ use super::position::{ClusterId, CommitTime};
 /// The settings of a database, as of one log entry.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Settings {
-    /// The last `PRAGMA foreign_keys` of a client. Without one, each node follows its `-fk`.
+    /// The last `PRAGMA foreign_keys` of a client. Without one, each node follows its `--fk`.
     pub foreign_keys: Option<bool>,
     /// When that pragma was executed; zero if unknown.
     pub foreign_keys_time: CommitTime,
@@ -53,7 +53,7 @@ pub struct Settings {
     pub session_secret: Option<SessionSecret>,
     /// Identifies the cluster that created the database empty. `None` once data has been loaded.
     pub created_by: Option<u64>,
-    /// Whether the database was created for `-auto-restore`, and nothing has been loaded since.
+    /// Whether the database was created for `--auto-restore`, and nothing has been loaded since.
     pub awaits_restore: bool,
     /// The timestamp of the last commit. It is set only in copies that replace the log: in the data
     /// directory and in a snapshot.

@@ -3,7 +3,7 @@
 #
 #     WALLABY_HOST=node1,node2,node3 docker compose -f compose.mount.yml up
 #
-# Begin on the host that has the data. For a new installation, add -create to the first start only.
+# Begin on the host that has the data. For a new installation, add --create to the first start only.
 #
 # No container engine has run this file. The tests imitate its volumes with mount namespaces.
 
@@ -11,7 +11,7 @@ services:
   # The mount is the entry point, so the image's own program runs on one host at a time.
   app:
     image: my-app
-    entrypoint: /wallaby mount -cache /cache -allow-other -ready-addr :8001 /data/app.db --
+    entrypoint: /wallaby mount --cache /cache --allow-other --ready-addr :8001 /data/app.db --
     command: ./server
     environment: [WALLABY_HOST, WALLABY_USER]
     # Mounting needs root, the device and the capability. The command may drop them.
@@ -20,7 +20,7 @@ services:
     cap_add: [SYS_ADMIN]
     security_opt: ["apparmor=unconfined"]
     restart: always
-    # Longer than -stop-timeout, so that the mount can hand its lease over.
+    # Longer than --stop-timeout, so that the mount can hand its lease over.
     stop_grace_period: 20s
     ports: ["8000:8000", "8001:8001"]
     volumes:

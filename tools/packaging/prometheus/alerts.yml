@@ -67,7 +67,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: The disk of {{ $labels.instance }} is more than 95% full.
-      # The health warning opens a ticket earlier. An expired -http-cert also stops the scrapes.
+      # The health warning opens a ticket earlier. An expired --http-cert also stops the scrapes.
       - alert: WallabyCertificateExpiring
         expr: >-
           wallaby_certificate_expiry_timestamp_seconds - time() < 2 * 86400

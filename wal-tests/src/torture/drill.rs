@@ -42,7 +42,7 @@ pub enum Promise {
     Write,
     /// After a node is destroyed, every database accepts a write within 30 s and has lost nothing.
     DestroyNode,
-    /// The same holds for a node that `status -stop` releases, even if the cluster is not healthy.
+    /// The same holds for a node that `status --stop` releases, even if the cluster is not healthy.
     StopNode,
     /// A backup of every database succeeds at the first attempt, and is complete.
     Backup,
@@ -488,5 +488,5 @@ const RECOVERY_MAX: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 /// Long enough for idle databases to be archived and closed.
 const FALL_ASLEEP: Duration = Duration::from_secs(4);
-/// `status -wait` lasts until a replaced node has all its replicas.
+/// `status --wait` lasts until a replaced node has all its replicas.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! `-leader-priority`. All times are simulated.
+//! `--leader-priority`. All times are simulated.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};

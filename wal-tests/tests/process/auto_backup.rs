@@ -1,4 +1,4 @@
-//! `-auto-backup` and `-auto-restore` with rqlite's configuration files.
+//! `--auto-backup` and `--auto-restore` with rqlite's configuration files.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `-auto-backup` never destroys a backup of other data, and never fails silently.
+//! `--auto-backup` never destroys a backup of other data, and never fails silently.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -285,6 +285,6 @@ fn copy_with_another_name_leaves_the_backup_intact() {
         .insert(0, "-auto-restore-name=production".to_owned());
     restart(staging, |_| {});
     back_up(staging, dir, "cluster-", 2);
-    wait_health(staging, "another -cluster-name");
+    wait_health(staging, "another --cluster-name");
     assert_eq!(values(dir, "db"), [1]);
 }

@@ -145,13 +145,13 @@ fn invalid_command_line_is_rejected_without_side_effects() {
     for (arguments, expected) in [
         (
             vec!["serve", "-raft-adr", "localhost:1", data],
-            "unknown flag -raft-adr",
+            "unknown flag --raft-adr",
         ),
         (
             vec!["serve", "-raft-adr", "localhost:1", data],
-            "did you mean -raft-addr?",
+            "did you mean --raft-addr?",
         ),
-        (vec!["-nodeid", "1", data], "did you mean -node-id?"),
+        (vec!["-nodeid", "1", data], "did you mean --node-id?"),
         (
             vec![data, "-fk"],
             "arguments after data directory (-fk) are not accepted",
@@ -366,7 +366,7 @@ fn duplicate_node_id_is_reported_in_readyz() {
     cluster.wait("the reason in /readyz", |cluster| {
         let asked = cluster.client().get(cluster.address(2), "/readyz");
         let response = asked.map_err(|error| error.to_string())?;
-        let has_reason = response.body.contains("use a different -node-id");
+        let has_reason = response.body.contains("use a different --node-id");
         match response.status {
             503 if has_reason => Ok(()),
             _ => Err(response.body),

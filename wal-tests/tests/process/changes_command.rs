@@ -332,7 +332,7 @@ fn truncated_feed_fails_and_closed_pipe_does_not() {
     let (_, position) = error["error"]
         .as_str()
         .unwrap()
-        .split_once("use -from ")
+        .split_once("use --from ")
         .unwrap();
     cluster.start_node(0);
     cluster.wait_ready(0);

@@ -60,7 +60,7 @@
 //! | `fresh`, `fixture F` | one node, empty or with the table `foo` and its two rows |
 //! | `cluster`, `cluster, fixture F` | three nodes that bootstrapped together |
 //! | `joined`, `joined, fixture F` | three nodes; nodes 2 and 3 joined node 1, the leader |
-//! | `stopped N` | N nodes that are not running and have no `-join` flag |
+//! | `stopped N` | N nodes that are not running and have no `--join` flag |
 //! | `none` | no nodes; for behaviours with only `tested by` steps |
 //!
 //! Nodes are named by number (`1`, `2`, ...) and by role: `L` is the leader, `S` and `T` are

@@ -1,4 +1,4 @@
-//! `-extensions-path`: a node loads the operator's extensions, and clients cannot load any.
+//! `--extensions-path`: a node loads the operator's extensions, and clients cannot load any.
 
 use std::path::Path;
 use std::process::Command;

@@ -194,13 +194,13 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
     ),
     (
         &["-http-addr", "0.0.0.0:4001"],
-        "advertised HTTP address is not routable (0.0.0.0), specify it via -http-addr or \
-             -http-adv-addr",
+        "advertised HTTP address is not routable (0.0.0.0), specify it via --http-addr or \
+             --http-adv-addr",
     ),
     (
         &["-raft-addr", "0.0.0.0:4002", "-insecure-cluster"],
-        "advertised Raft address is not routable (0.0.0.0), specify it via -raft-addr or \
-             -raft-adv-addr",
+        "advertised Raft address is not routable (0.0.0.0), specify it via --raft-addr or \
+             --raft-adv-addr",
     ),
     (
         &["-http-adv-addr", "https://localhost:4001"],
@@ -255,13 +255,13 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
     ),
     (
         &["-http-cert", "cert.pem"],
-        "either both -http-cert and -http-key must be set, or neither",
+        "either both --http-cert and --http-key must be set, or neither",
     ),
     (
         &["-otlp-cert", "cert.pem"],
-        "either both -otlp-cert and -otlp-key must be set, or neither",
+        "either both --otlp-cert and --otlp-key must be set, or neither",
     ),
-    (&["-otlp-insecure"], "OTLP options require -otlp-endpoint"),
+    (&["-otlp-insecure"], "OTLP options require --otlp-endpoint"),
     (
         &["-otlp-endpoint", "http://localhost:4317"],
         "-otlp-endpoint must not include a protocol scheme",
@@ -287,7 +287,7 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
     (&["-join-attempts=0"], "-join-attempts: must be between"),
     (
         &["-cdc-confg", "x"],
-        "unknown flag -cdc-confg for `wallaby serve`; did you mean -cdc-config?",
+        "unknown flag --cdc-confg for `wallaby serve`; did you mean --cdc-config?",
     ),
     (&["-raft-snap"], "-raft-snap"),
     (&["data", "-fk"], "are not accepted"),

@@ -209,7 +209,7 @@ fn missing_or_different_archive_flag_is_reported() {
     let warning = [["warning", "archive_config", "node3"]];
     let critical = [["critical", "archive_config", "node3"]];
     let text = wait_problems_led_by(&mut cluster, Some(0), &warning);
-    assert!(text.contains(&format!("uses -archive {url}")), "{text}");
+    assert!(text.contains(&format!("uses --archive {url}")), "{text}");
     wait_problems_led_by(&mut cluster, Some(2), &critical);
     for value in ["off", &format!("{url}-typo")] {
         restart_with(&mut cluster, 2, "-archive", Some(value));
@@ -217,7 +217,7 @@ fn missing_or_different_archive_flag_is_reported() {
     }
     wait_problems_led_by(&mut cluster, Some(2), &critical);
     let (_, text) = command(&cluster, 2, &["members", "add"]);
-    assert!(text.contains(&format!(" -archive {url} data")), "{text}");
+    assert!(text.contains(&format!(" --archive {url} data")), "{text}");
     restart_with(&mut cluster, 2, "-archive", Some(&url));
     wait_problems(&mut cluster, &[]);
 }
@@ -335,7 +335,7 @@ fn members_add_prints_the_backup_flags_without_secrets() {
     let (_, text) = command(&cluster, 0, &["members", "add"]);
     let url = format!("s3://bucket/db?endpoint=http://{host}&region=eu");
     assert!(
-        text.contains(&format!(" -archive '{url}' -archive-keep 48h data\n")),
+        text.contains(&format!(" --archive '{url}' --archive-keep 48h data\n")),
         "{text}"
     );
     let (_, status) = command(&cluster, 0, &["status", "-json"]);

@@ -1,4 +1,4 @@
-//! `-json` on every command. The commands and their actions come from the help that clap generates,
+//! `--json` on every command. The commands and their actions come from the help that clap generates,
 //! so a new one fails these tests until it has an example here.
 
 use std::collections::BTreeSet;

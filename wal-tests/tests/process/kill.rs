@@ -139,7 +139,7 @@ fn acknowledged_writes_survive_sigkill() {
 /// Enough rows for every writer to take part in several batches.
 const ROWS_BETWEEN_KILLS: usize = 40;
 
-/// Entries after the checkpoint record must survive even with `-log-tail=0`, because startup has no
+/// Entries after the checkpoint record must survive even with `--log-tail=0`, because startup has no
 /// other source for them.
 #[test]
 fn log_retains_entries_after_checkpoint_record() {

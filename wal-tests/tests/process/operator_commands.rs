@@ -7,7 +7,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::run;
 use wal_tests::scratch;
 
-/// Runs a `wallaby` command with `-host` set to `node`.
+/// Runs a `wallaby` command with `--host` set to `node`.
 fn run_command(cluster: &ProcessCluster, node: usize, command: &str, arguments: &[&str]) -> Output {
     let flags = [command, "-host", cluster.address(node)];
     run(&[&flags, arguments].concat())

@@ -364,7 +364,7 @@ fn invalid_file_is_rejected_without_changes() {
         ),
         (
             format!("[{mine},{}]", entry("node9", "a:1")),
-            "start that node with -join",
+            "start that node with --join",
         ),
     ];
     let identity = std::fs::read(cluster.data_dir(0).join("identity")).unwrap();
@@ -429,7 +429,7 @@ fn corruption_aborts_recovery_without_changes() {
                 name,
                 "corrupt",
                 "peers.json: ",
-                "start it with -join and an empty data directory",
+                "start it with --join and an empty data directory",
                 "POST the backup to /db/load",
                 "Nothing was changed",
             ] {

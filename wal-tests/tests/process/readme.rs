@@ -265,8 +265,8 @@ fn free_ports(block: &str) -> BTreeMap<String, u16> {
 }
 
 fn with_ports(script: &str, ports: &BTreeMap<String, u16>) -> String {
-    let defaults = "./wallaby -node-id 1 -http-addr localhost:4001 -raft-addr localhost:4002";
-    let script = script.replace("./wallaby -node-id 1", defaults);
+    let defaults = "./wallaby --node-id 1 --http-addr localhost:4001 --raft-addr localhost:4002";
+    let script = script.replace("./wallaby --node-id 1", defaults);
     ports.iter().fold(script, |script, (named, free)| {
         script.replace(&format!("localhost:{named}"), &format!("localhost:{free}"))
     })

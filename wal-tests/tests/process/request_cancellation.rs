@@ -106,7 +106,7 @@ fn endless_queries_do_not_block_other_clients() {
 fn query_timeout_returns_504() {
     let cluster = node(1, &["-http-max-timeout", "700ms"]);
     let address = cluster.address(0);
-    // `-http-max-timeout` also applies when the request's timeout is longer or absent.
+    // `--http-max-timeout` also applies when the request's timeout is longer or absent.
     for query in ["timeout=300ms", "timeout=100h", ""] {
         for level in ["none", "weak", "strong"] {
             let path = format!("/db/query?level={level}&{query}");

@@ -85,7 +85,7 @@ fn documented_configuration_serves_the_api() {
         return;
     }
     let mut proxy = Deployment::start();
-    // Larger than the limits of nginx (1 MiB) and of -http-max-body (32 MiB).
+    // Larger than the limits of nginx (1 MiB) and of --http-max-body (32 MiB).
     drop(marked::file(&setup.path(""), 7, 4200));
     let file = format!("@{}", setup.path("7.db").display());
     setup.run(proxy.curl("/db/load", &["--data-binary", &file]));

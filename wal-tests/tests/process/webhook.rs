@@ -1,4 +1,4 @@
-//! `-cdc-config` with real processes. `cluster/webhook.rs` has the tests that need a long time.
+//! `--cdc-config` with real processes. `cluster/webhook.rs` has the tests that need a long time.
 
 use std::fs::{self, File};
 use std::process::Command;

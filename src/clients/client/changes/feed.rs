@@ -152,7 +152,7 @@ impl Feed<'_> {
             if event["op"] == "end" {
                 out.flush().map_err(output_error)?;
                 if !is_json() {
-                    note(format!("To continue, use -from {}", self.position));
+                    note(format!("To continue, use --from {}", self.position));
                 }
                 return Ok(());
             }

@@ -64,7 +64,7 @@ impl Mode {
     }
 }
 
-/// The flags that select a mode: `-mode csv`, or `-csv` as in `sqlite3`.
+/// The flags that select a mode: `--mode csv`, or `--csv` as in `sqlite3`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ModeFlags {
     /// The selected mode, if any.
@@ -95,7 +95,7 @@ impl clap::Args for ModeFlags {
             .value_parser(Mode::parse)
             .help(
                 "Output mode: box, column, csv, insert, json, line, list, markdown, quote, table \
-                 or tabs. Each is also a flag, such as -csv",
+                 or tabs. Each is also a flag, such as --csv",
             );
         let switches = MODES.map(|(name, _)| {
             Arg::new(name)

@@ -17,7 +17,7 @@ use wallaby_wal::{ClusterId, DeltaError, FrameHeader, PageCount, PageHash, PageN
 /// Why the copy could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CacheError {
-    #[error("cannot access the cache: {0}; check the disk of -cache and its free space")]
+    #[error("cannot access the cache: {0}; check the disk of --cache and its free space")]
     Io(#[from] io::Error),
     #[error("checksum mismatch on page {0} in the cache; the mount fetches the page again")]
     Corrupt(PageNumber),

@@ -29,7 +29,7 @@ use wallaby_mount_protocol::{
 pub(crate) enum ConnectionError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("TLS failed: {0}; check -ca-cert and the host name")]
+    #[error("TLS failed: {0}; check --ca-cert and the host name")]
     Tls(io::Error),
     #[error("{0}")]
     Http(#[from] hyper::Error),
@@ -107,7 +107,7 @@ pub(crate) enum Purpose {
     /// For pages, after the last connection was lost during a transaction.
     Reclaim,
     Control,
-    /// For `-rebind`, which needs only the description of the database.
+    /// For `--rebind`, which needs only the description of the database.
     Rebind,
 }
 

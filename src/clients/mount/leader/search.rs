@@ -249,7 +249,7 @@ fn connector(ca_file: Option<PathBuf>, verifies: bool) -> Result<TlsConnector, M
         ca_file,
         identity: None,
         verifies,
-        setting_names: ["-ca-cert", "the certificate", "the key"],
+        setting_names: ["--ca-cert", "the certificate", "the key"],
     };
     Ok(Arc::new(tls.config()?).into())
 }

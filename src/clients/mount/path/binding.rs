@@ -255,7 +255,7 @@ async fn rival<'a>(
         if found.has_run_command && new.is_sibling_of(old) {
             return Ok(old.nodes.first());
         }
-        // A silent cluster that is still in `-host` may only be down.
+        // A silent cluster that is still in `--host` may only be down.
         return Ok(old.nodes.iter().find(|node| hosts.contains(node)));
     }
     let other = replies.into_iter().find(|(_, other)| other != cluster);
@@ -280,16 +280,16 @@ fn rebind_command_at(hosts: &str, config: &MountConfig) -> String {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
         format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
     };
-    let mut words = vec![format!("-host {hosts}")];
+    let mut words = vec![format!("--host {hosts}")];
     let ca_file = config.cluster.ca_file.as_ref();
-    words.extend(ca_file.map(|file| format!("-ca-cert {}", quoted(file))));
+    words.extend(ca_file.map(|file| format!("--ca-cert {}", quoted(file))));
     if config.may_be_directory {
         let names = Vec::from_iter(config.databases.keys().cloned());
-        words.push(format!("-database {}", names.join(",")));
+        words.push(format!("--database {}", names.join(",")));
         words.extend(config.databases.values().next().map(quoted));
     } else {
         let paths = config.databases.iter();
         words.extend(paths.map(|(name, path)| format!("{name}={}", quoted(path))));
     }
-    format!("wallaby mount -rebind {}", words.join(" "))
+    format!("wallaby mount --rebind {}", words.join(" "))
 }

@@ -223,4 +223,4 @@ const PLACEHOLDER: &str =
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const KEPT: &str = ".before-wallaby";
 const USED_MEANWHILE: &str = "a program has used the file during its load, so the cluster's copy \
-    may be incomplete; stop that program, run `wallaby import -replace`, and move the file away";
+    may be incomplete; stop that program, run `wallaby import --replace`, and move the file away";

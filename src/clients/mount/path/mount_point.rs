@@ -102,7 +102,7 @@ impl MountPoint {
         let path = layout.path();
         let cache = config.cache.clone().or_else(|| default_cache(path));
         let cache = cache.ok_or(MountError::NoCache)?;
-        let unusable = || MountError::io(format!("use {} as -cache", cache.display()));
+        let unusable = || MountError::io(format!("use {} as --cache", cache.display()));
         if resolve(&cache).map_err(unusable())?.starts_with(path) {
             return Err(MountError::NoCache);
         }

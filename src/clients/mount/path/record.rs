@@ -82,7 +82,7 @@ fn has_suffix(path: &Path, suffix: &str) -> bool {
     path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
 }
 
-const HEADER: &str = "# The database of `wallaby mount` at this path. Change it with -rebind.";
+const HEADER: &str = "# The database of `wallaby mount` at this path. Change it with --rebind.";
 pub(crate) const TABLES: &str = "tables";
 pub(crate) const RECORD: &str = ".wallaby";
 pub(crate) const SHM: &str = "-shm";

@@ -107,7 +107,7 @@ impl<'a> Instance<'a> {
         if let Some((reason, since)) = &self.stop
             && since.elapsed() >= self.config.stop_timeout
         {
-            self.kill(reason.clone(), "-stop-timeout has passed");
+            self.kill(reason.clone(), "--stop-timeout has passed");
         }
         if lease.epoch != self.epoch {
             self.stop(StopReason::Load);
@@ -145,7 +145,7 @@ impl<'a> Instance<'a> {
             (None, Some(_)) => Some("its command has exited".to_owned()),
             (None, None) => {
                 let error = self.health.as_ref()?.borrow().error.clone()?;
-                Some(format!("its -health-url fails: {error}"))
+                Some(format!("its --health-url fails: {error}"))
             }
         }
     }
@@ -158,6 +158,8 @@ impl<'a> Instance<'a> {
             None => (self.started_at, self.config.start_timeout),
         };
         let error = health.error.filter(|_| since.elapsed() >= limit)?;
-        Some(format!("its -health-url has failed for {limit:?}: {error}"))
+        Some(format!(
+            "its --health-url has failed for {limit:?}: {error}"
+        ))
     }
 }

@@ -60,7 +60,7 @@ impl Findings {
             .filter(|local| local.searched_at.elapsed() < SEARCH_INTERVAL);
         let disk = test_disk(file)
             .err()
-            .map(|error| format!("the disk of -cache is unusable: {error}"));
+            .map(|error| format!("the disk of --cache is unusable: {error}"));
         Self {
             disk: disk.map(|cause| (failing_since.unwrap_or_else(Instant::now), cause)),
             program: find_program(program).err().map(|error| error.to_string()),
@@ -73,7 +73,10 @@ impl Findings {
 impl HostProbe {
     pub(crate) fn start(cache: &Path, program: OsString) -> Result<Self, MountError> {
         let file = File::create(cache.join("probe"));
-        let file = file.map_err(MountError::io(format!("use {} as -cache", cache.display())))?;
+        let file = file.map_err(MountError::io(format!(
+            "use {} as --cache",
+            cache.display()
+        )))?;
         let (sender, findings) = watch::channel(Findings::take(&file, &program, None));
         spawn("probe", move || {
             while !sender.is_closed() {

@@ -25,8 +25,9 @@ pub(crate) async fn serve(
     readiness: watch::Receiver<Readiness>,
 ) -> Result<(), MountError> {
     let listener = TcpListener::bind(address).await;
-    let listener =
-        listener.map_err(MountError::io(format!("listen on {address} (-ready-addr)")))?;
+    let listener = listener.map_err(MountError::io(format!(
+        "listen on {address} (--ready-addr)"
+    )))?;
     tokio::spawn(accept(listener, readiness));
     Ok(())
 }

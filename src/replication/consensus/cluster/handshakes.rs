@@ -45,7 +45,7 @@ async fn test(consensus: &Consensus, member: &MemberStatus) -> Option<Problem> {
         "The node could not connect to node {} again after a network fault or a restart: {reason}.",
         member.name
     );
-    let remedy = "Correct -node-cert and -node-ca-cert of both nodes, and check their clocks. A \
+    let remedy = "Correct --node-cert and --node-ca-cert of both nodes, and check their clocks. A \
                   node loads new files without a restart.";
     Some(if member.voter {
         Problem::critical(cause, remedy)

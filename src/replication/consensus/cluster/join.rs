@@ -1,7 +1,7 @@
 //! A node's side of its own membership, from the first join request to its removal.
 //!
 //! ```text
-//!            -join                   accepted by the leader
+//!            --join                   accepted by the leader
 //!   Absent ---------> join request ------------------------> Settled
 //!     |                    |  attempts exhausted              |  no leader contact, new address,
 //!     |                    v                                  |  or missing from the membership
@@ -9,7 +9,7 @@
 //!     +-------------------------------------------------> membership check
 //!                                                             |  not a member
 //!                                                             v
-//!                                       removed; rejoins only right after a start with -join
+//!                                       removed; rejoins only right after a start with --join
 //! ```
 //!
 //! A removed node is not notified; its peers just stop contacting it. A node that loses contact
@@ -75,7 +75,7 @@ enum JoinFailure {
 
 /// The state of this node's attempts to join.
 struct Attempts {
-    /// Whether the node may request to join. This holds only right after a start with -join;
+    /// Whether the node may request to join. This holds only right after a start with --join;
     /// otherwise a removed node would rejoin by itself.
     may_join: bool,
     /// Whether the leader has confirmed that this former member was removed.
@@ -98,7 +98,7 @@ pub(crate) struct Joiner {
     health: Arc<Health>,
     endpoint: Endpoint,
     membership: Arc<Membership>,
-    /// Whether `-auth` is neither a file nor `off`.
+    /// Whether `--auth` is neither a file nor `off`.
     lacks_auth: bool,
 }
 
@@ -270,7 +270,7 @@ impl Joiner {
             return self.health.mark_removed(REMOVED.to_owned());
         }
         self.health.fail_permanently(format!(
-            "failed to join the cluster after {} attempts (-join-attempts, -join-interval): {}",
+            "failed to join the cluster after {} attempts (--join-attempts, --join-interval): {}",
             attempts.made, attempts.last
         ));
     }
@@ -292,7 +292,7 @@ impl Joiner {
                 }
                 attempts.was_removed = true;
                 tracing::warn!(
-                    "this node was removed from the cluster; rejoining because -join is set"
+                    "this node was removed from the cluster; rejoining because --join is set"
                 );
             }
             Ok(JoinReply::Removed) => self.health.mark_removed(REMOVED.to_owned()),
@@ -440,12 +440,12 @@ impl Joiner {
             // A node that joins again can still have the membership that removed it.
             Role::Leaving => return,
             Role::Replica => {
-                "this node is a non-voter although -raft-non-voter is not set; to change its role, \
-                 remove it from the cluster and restart it with -join"
+                "this node is a non-voter although --raft-non-voter is not set; to change its \
+                 role, remove it from the cluster and restart it with --join"
             }
             Role::Voter => {
-                "this node is a voter although -raft-non-voter is set; to change its role, remove \
-                 it from the cluster and restart it with -join"
+                "this node is a voter although --raft-non-voter is set; to change its role, remove \
+                 it from the cluster and restart it with --join"
             }
         };
         tracing::warn!("{what}");
@@ -475,12 +475,12 @@ impl Attempts {
 }
 
 const LEADERLESS_BEFORE_WARNING: u32 = 3;
-const LACKS_AUTH: &str = "not authorized: the cluster requires a login; start the node with -auth \
-    FILE and -join-as USER, or use `-auth off` to give every client full access to it";
-const REMOVED: &str = "removed from the cluster; restart the node with -join to rejoin, or with \
+const LACKS_AUTH: &str = "not authorized: the cluster requires a login; start the node with --auth \
+    FILE and --join-as USER, or use `--auth off` to give every client full access to it";
+const REMOVED: &str = "removed from the cluster; restart the node with --join to rejoin, or with \
      an empty data directory";
-const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of -rejoin=false, the node joins \
-     again only with an empty data directory";
+const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of --rejoin=false, the node \
+     joins again only with an empty data directory";
 /// Longer than the leader waits for the joining node to catch up before it replies.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Much shorter than the timeout of a request to an unresponsive address.

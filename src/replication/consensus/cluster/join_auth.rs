@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::auth::{Credentials, Permission};
 
-/// Asks whether a node runs with `-auth`.
+/// Asks whether a node runs with `--auth`.
 #[derive(serde::Deserialize, serde::Serialize)]
 pub struct HasUsersRequest;
 wallaby_runtime::request!(HasUsers, Control, HasUsersRequest => bool);
@@ -25,11 +25,11 @@ pub enum JoinAuthError {
     /// The user may add only a non-voter.
     #[error(
         "not authorized: user {user:?} has the permission join-read-only, which allows only \
-         non-voters to join; start the node with -raft-non-voter, or as a user with the \
+         non-voters to join; start the node with --raft-non-voter, or as a user with the \
          permission {required}"
     )]
     UserNonVoterOnly {
-        /// The name given with `-join-as`.
+        /// The name given with `--join-as`.
         user: String,
         /// The permissions of which one is needed.
         required: String,
@@ -37,7 +37,7 @@ pub enum JoinAuthError {
     /// A node without credentials may join only as a non-voter.
     #[error(
         "not authorized: only non-voters may join without credentials; start the node with \
-         -raft-non-voter, or with -join-as a user with the permission {required}"
+         --raft-non-voter, or with --join-as a user with the permission {required}"
     )]
     AnonymousNonVoterOnly {
         /// The permissions of which one is needed.
@@ -46,7 +46,7 @@ pub enum JoinAuthError {
     /// The node sent no credentials.
     #[error(
         "not authorized: joining this cluster requires a user with the permission {required}; \
-         start the node with -join-as USER"
+         start the node with --join-as USER"
     )]
     MissingCredentials {
         /// The permissions of which one is needed.
@@ -55,10 +55,10 @@ pub enum JoinAuthError {
     /// The password is wrong, or the user may not add nodes.
     #[error(
         "not authorized: user {user:?} is unknown, has a different password, or lacks the \
-         permission {required}; check the users file (-auth) on both nodes"
+         permission {required}; check the users file (--auth) on both nodes"
     )]
     Denied {
-        /// The name given with `-join-as`.
+        /// The name given with `--join-as`.
         user: String,
         /// The permissions of which one is needed.
         required: String,

@@ -54,7 +54,7 @@ pub async fn check_original_stopped(
         return Err(Error::Configuration(format!(
             "{} is a copy of the data directory of the member at {recorded}, made while that node \
              was running or after it had crashed. {ADVICE}. If the original stopped before the \
-             copy was made and will never start again, start once with -confirm-move",
+             copy was made and will never start again, start once with --confirm-move",
             dir.display()
         )));
     }
@@ -120,6 +120,6 @@ fn recorded_members(options: &DatabaseConfig, raft_id: u64) -> Option<(String, M
     (has_peers && options.recovery.is_none()).then_some((recorded, list))
 }
 
-const ADVICE: &str = "To add a node, start it with an empty data directory, its own -node-id and \
-    -join. To move a member, see `wallaby help cluster`";
+const ADVICE: &str = "To add a node, start it with an empty data directory, its own --node-id and \
+    --join. To move a member, see `wallaby help cluster`";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

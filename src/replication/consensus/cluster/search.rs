@@ -1,4 +1,4 @@
-//! Finds candidate peers through the `-join` addresses and service discovery.
+//! Finds candidate peers through the `--join` addresses and service discovery.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ pub struct ClusterSearch {
     pub timeout: Duration,
     /// When the search began.
     pub started: Instant,
-    /// The Raft addresses from `-join`.
+    /// The Raft addresses from `--join`.
     pub join: Vec<String>,
     /// The source of further addresses, if configured.
     discovery: Option<Arc<dyn Discovery>>,
@@ -70,7 +70,7 @@ impl ClusterSearch {
         self.discovery.as_ref()?.failure()
     }
 
-    /// Runs one discovery lookup, and adds the `-join` addresses to any nodes found.
+    /// Runs one discovery lookup, and adds the `--join` addresses to any nodes found.
     pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {
             None => DiscoveryResult::Nodes(self.join.clone()),

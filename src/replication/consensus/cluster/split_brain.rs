@@ -1,6 +1,6 @@
 //! Keeps a node that has lost its data from starting a second cluster beside its own.
 //!
-//! The first node of a cluster has no `-join`, so with an empty data directory its flags ask for a
+//! The first node of a cluster has no `--join`, so with an empty data directory its flags ask for a
 //! new cluster. The only sign of the old one is that its voters keep dialing this address:
 //!
 //! * The node listens for them before it bootstraps. If one dials, the node adopts that cluster's
@@ -51,7 +51,7 @@ pub(crate) fn replacement_message(dial: &MisdirectedDial) -> String {
     let MisdirectedDial { cluster, addr, .. } = dial;
     format!(
         "this node has no data, but the running cluster {cluster} has a member at its address, so \
-         it does not start a second cluster. To replace that member, start the node with -join \
+         it does not start a second cluster. To replace that member, start the node with --join \
          {addr}. If a majority of the voters has no data, the quorum is lost, and the others need \
          a peers.json (wallaby help cluster). To start a new cluster, first stop all nodes of the \
          old one, then empty this node's data directory"
@@ -110,10 +110,10 @@ fn problem(dial: &MisdirectedDial) -> Problem {
 
 const RECOVERY_REMEDY: &str = "This cluster was recovered from that one with peers.json, but that \
     one has a quorum. Decide which data to keep. Stop the nodes that have the other data, move \
-    their data directories aside, and start them with -join.";
+    their data directories aside, and start them with --join.";
 const REMEDY: &str = "If this node only reuses the address of a former member, its data is intact: \
     remove that member from the other cluster, or stop that cluster, and restart this node. Only \
-    if this node should be that member, move its data directory aside and start it with -join.";
+    if this node should be that member, move its data directory aside and start it with --join.";
 /// A leader dials an unreachable member four times a second. Every first start takes this long.
 const WAIT_BEFORE_BOOTSTRAP: Duration = Duration::from_secs(1);
 /// A restored copy looks like production, so this also covers the followers' progress polls.

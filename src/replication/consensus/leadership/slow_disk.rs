@@ -101,7 +101,7 @@ fn unusable(error: &Error) -> Problem {
     Problem::critical(
         format!("The node cannot use its data directory: {error}."),
         "Check that the volume is mounted and writable, and the limit on open files. If only this \
-         node of several has lost its files, restart it with an empty data directory and -join. \
+         node of several has lost its files, restart it with an empty data directory and --join. \
          Otherwise take a backup now, kill no node, and see `wallaby help files`.",
     )
 }

@@ -122,7 +122,7 @@ impl LeadershipTransfer {
         transfer.await?
     }
 
-    /// Like [`Self::step_down`], for an operator, whose choice outranks `-leader-priority`.
+    /// Like [`Self::step_down`], for an operator, whose choice outranks `--leader-priority`.
     pub async fn move_leader(
         self: &Arc<Self>,
         to: Option<String>,

@@ -297,18 +297,18 @@ impl Membership {
             return Error::Configuration(failure);
         }
         let (subject, flags) = if !self.search.may_bootstrap {
-            (&*format!("{MISSING_DATA}. No member"), "-join")
+            (&*format!("{MISSING_DATA}. No member"), "--join")
         } else if self.search.bootstrap_expect > 0 {
-            ("too few nodes", "-bootstrap-expect-timeout")
+            ("too few nodes", "--bootstrap-expect-timeout")
         } else {
-            ("no cluster member", "-join-attempts and -join-interval")
+            ("no cluster member", "--join-attempts and --join-interval")
         };
         let last = self.last_greeting_error.lock();
         let last = last
             .as_ref()
             .map_or_else(|| "no reply".to_owned(), ToString::to_string);
         Error::Configuration(format!(
-            "{subject} replied at {} within {:?} ({flags}): {last}. -join takes the \
+            "{subject} replied at {} within {:?} ({flags}): {last}. --join takes the \
              Raft address of a \
              node (port 4002, UDP); its HTTP address is written http://HOST:4001",
             targets.join(", "),
@@ -362,7 +362,7 @@ impl Membership {
         }
     }
 
-    /// Returns the nodes that are ready to bootstrap together. Empty without `-bootstrap-expect`.
+    /// Returns the nodes that are ready to bootstrap together. Empty without `--bootstrap-expect`.
     fn bootstrap_members(&self, peers: &[GreetingReply]) -> BTreeMap<u64, Member> {
         if self.search.bootstrap_expect == 0 {
             return BTreeMap::new();
@@ -457,7 +457,7 @@ impl Membership {
         }
     }
 
-    /// Fails the node if the `-join` addresses belong to another cluster; otherwise the flag would
+    /// Fails the node if the `--join` addresses belong to another cluster; otherwise the flag would
     /// be silently ignored. Returns once a peer of this node's own cluster has replied.
     pub async fn verify_join_targets(&self, endpoint: &Endpoint, raft: &Raft, health: &Health) {
         let mut pause = JOIN_INTERVAL;
@@ -480,7 +480,7 @@ impl Membership {
                 }
                 Some(theirs) if theirs != mine => {
                     if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
-                        let reason = "a -join node is not part of the recovered cluster";
+                        let reason = "a --join node is not part of the recovered cluster";
                         return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
                     }
                     let error = other_cluster(mine, theirs).to_string();
@@ -570,14 +570,14 @@ impl GreetingReplies {
 
 fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     Error::Configuration(format!(
-        "this node belongs to cluster {mine}, but the -join addresses belong to cluster {theirs}; \
-         start it without -join, or with an empty data directory to move it"
+        "this node belongs to cluster {mine}, but the --join addresses belong to cluster {theirs}; \
+         start it without --join, or with an empty data directory to move it"
     ))
 }
 
-/// Why a node with `-cluster-exists` does not serve.
-pub const MISSING_DATA: &str = "this node has no data, and -cluster-exists keeps it from starting \
-    an empty cluster; mount its volume, let it -join a running member, or set -auto-restore";
+/// Why a node with `--cluster-exists` does not serve.
+pub const MISSING_DATA: &str = "this node has no data, and --cluster-exists keeps it from starting \
+    an empty cluster; mount its volume, let it --join a running member, or set --auto-restore";
 /// This message and the next match rqlite's.
 const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
     other clusters not supported";

@@ -258,7 +258,7 @@ impl MessageValidator {
                     %violation,
                     found,
                     "rejected invalid Raft message; if the sender is not one of your nodes, secure \
-                     the cluster with -cluster-key"
+                     the cluster with --cluster-key"
                 );
             }
         })

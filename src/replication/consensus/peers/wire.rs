@@ -250,7 +250,7 @@ pub struct AdoptRequest {
 /// The wire form of a member: its name, its addresses, and whether it is a non-voter.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct WireMember {
-    /// The value of `-node-id`.
+    /// The value of `--node-id`.
     pub name: String,
     /// The host and port for peers.
     pub raft_addr: String,

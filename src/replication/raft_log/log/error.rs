@@ -27,7 +27,7 @@ pub enum LogError {
     #[error(
         "the Raft log is corrupt: {what} in {} at offset {offset}. This node may have \
          acknowledged the affected entries, so it will not start. To rebuild it from its peers, \
-         move the data directory away and start the node again with -join",
+         move the data directory away and start the node again with --join",
         file.display()
     )]
     Corrupt {

@@ -197,7 +197,7 @@ impl<'a> Group<'a> {
             .map(|replica| replica.store.transactions.all());
         for transaction in all.iter().flatten().filter(|open| open.idle().is_some()) {
             transaction.abort(lost(
-                "other databases needed its place (-database-max-open)",
+                "other databases needed its place (--database-max-open)",
             ));
         }
     }

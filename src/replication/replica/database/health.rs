@@ -113,7 +113,7 @@ impl Monitor<'_> {
                 "The node is not serving: {cause}{}.",
                 rejection.unwrap_or_default()
             ),
-            "Check the node's log, and that the nodes named by -join are running. Ask another \
+            "Check the node's log, and that the nodes named by --join are running. Ask another \
              node for the state of the cluster.",
         ))
     }

@@ -1,4 +1,4 @@
-//! Loads the backup of `-auto-restore`.
+//! Loads the backup of `--auto-restore`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use wallaby_store::data_dir::upload::Upload;
 use wallaby_store::disk::space::reserve;
 use wallaby_wal::{ClusterVersion, Settings};
 
-/// Fills a new database from the backup of `-auto-restore`.
+/// Fills a new database from the backup of `--auto-restore`.
 #[derive(Clone, Copy)]
 pub struct Restoring<'a> {
     pub(super) slot: &'a Slot,

@@ -48,7 +48,7 @@ pub(crate) enum FetchError {
     Stalled,
     #[error("result too large: {0}")]
     Storage(#[from] std::io::Error),
-    #[error("result too large: its column names do not fit into memory; raise -memory-limit")]
+    #[error("result too large: its column names do not fit into memory; raise --memory-limit")]
     Memory,
 }
 

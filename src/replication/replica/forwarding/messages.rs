@@ -82,7 +82,7 @@ pub(crate) enum SettingsRequest {
     Capture(bool),
     /// Enable capture for a member that has a webhook.
     StartWebhook,
-    /// Enforce foreign keys again, if the leader has `-fk` and all voters have restarted.
+    /// Enforce foreign keys again, if the leader has `--fk` and all voters have restarted.
     RestoreForeignKeys,
     /// Return the session secret, creating it if necessary.
     CreateSecret,

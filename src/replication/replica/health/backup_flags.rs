@@ -1,4 +1,4 @@
-//! Detects a node whose `-archive` or `-auto-backup` is missing or differs from the cluster's.
+//! Detects a node whose `--archive` or `--auto-backup` is missing or differs from the cluster's.
 //!
 //! Only the leader makes backups, so such a node stops them when it is elected. Comparing members
 //! does not help when all of them lose the flag, so each node also keeps a marker file. Its
@@ -70,25 +70,25 @@ impl BackupFlag {
         let other = others.min_by_key(|(_, value)| Reverse(users(value)));
         let cause = match (own, other) {
             (BackupSetting::On { value, .. }, Some((peer, other))) => {
-                // The value of -auto-backup is a local file name, which may differ between nodes.
+                // The value of --auto-backup is a local file name, which may differ between nodes.
                 // Among archives, the one that most members use is taken as the intended one.
                 if self.check == Check::AutoBackupConfig || users(value) + 1 > users(other) {
                     return None;
                 }
-                format!("The node runs with -{flag} {value}, but {peer} uses {other}")
+                format!("The node runs with --{flag} {value}, but {peer} uses {other}")
             }
             (_, Some((peer, other))) => {
-                format!("The node runs without -{flag}, but {peer} uses -{flag} {other}")
+                format!("The node runs without --{flag}, but {peer} uses --{flag} {other}")
             }
             (BackupSetting::Unset, None) => {
                 let last = self.remembered.lock().clone()?;
-                format!("The node runs without -{flag}, but the cluster used -{flag} {last}")
+                format!("The node runs without --{flag}, but the cluster used --{flag} {last}")
             }
             (BackupSetting::Off | BackupSetting::On { .. }, None) => return None,
         };
         let remedy = format!(
-            "Restart the node with the cluster's -{flag} flag. To stop this backup deliberately, \
-             restart every voter with -{flag} off."
+            "Restart the node with the cluster's --{flag} flag. To stop this backup deliberately, \
+             restart every voter with --{flag} off."
         );
         match role {
             MemberRole::Leader => {

@@ -259,9 +259,9 @@ fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
 
 fn peer_restore_pending() -> Problem {
     Problem::critical(
-        "The node is not serving until a voter with -auto-restore has restored the database.",
-        "Make sure that this voter is running, or load a backup with `wallaby restore -yes`. To \
-         start with an empty database, run all voters without -auto-restore and -cluster-exists.",
+        "The node is not serving until a voter with --auto-restore has restored the database.",
+        "Make sure that this voter is running, or load a backup with `wallaby restore --yes`. To \
+         start with an empty database, run all voters without --auto-restore and --cluster-exists.",
     )
 }
 
@@ -274,9 +274,9 @@ fn version_mismatch(error: &wallaby_transport::TransportError) -> Problem {
 
 fn restore_pending() -> Problem {
     Problem::critical(
-        "The restore requested by -auto-restore has not finished, so the node is not serving.",
+        "The restore requested by --auto-restore has not finished, so the node is not serving.",
         "Wait for the restore. If it makes no progress, check the leader's log and the source \
-         named by -auto-restore.",
+         named by --auto-restore.",
     )
 }
 

@@ -36,7 +36,7 @@ impl MemoryMonitor {
         if self.pinned_samples >= PINNED_SAMPLES_MIN {
             return Some(Problem::critical(
                 "Most of SQLite's memory cannot be released, so all but small statements fail.",
-                "See the checks contention and runaway, or restart with a higher -memory-limit.",
+                "See the checks contention and runaway, or restart with a higher --memory-limit.",
             ));
         }
         let schema_bytes_max = wallaby_sql::schema_bytes_max();
@@ -50,7 +50,7 @@ impl MemoryMonitor {
         let (cause, remedy) = if resident_mib > limit_mib / 20 * 19 {
             (
                 format!("The process uses {resident_mib} MiB of its {limit_mib} MiB."),
-                "Raise -memory-limit, or remove the flags that override its defaults.",
+                "Raise --memory-limit, or remove the flags that override its defaults.",
             )
         } else if let (bytes, Some(bytes_max)) = wallaby_pages::page_hash_bytes()
             && bytes > bytes_max
@@ -62,7 +62,7 @@ impl MemoryMonitor {
                     bytes >> 20,
                     bytes_max >> 20
                 ),
-                "Raise -memory-limit to a tenth of the size of the open databases.",
+                "Raise --memory-limit to a tenth of the size of the open databases.",
             )
         } else if schema_bytes > schema_bytes_max / 10 * 9 {
             (
@@ -72,7 +72,7 @@ impl MemoryMonitor {
                     schema_bytes >> 10,
                     schema_bytes_max >> 10
                 ),
-                "Raise -memory-limit, or drop tables, indexes, views or triggers.",
+                "Raise --memory-limit, or drop tables, indexes, views or triggers.",
             )
         } else {
             return None;

@@ -38,7 +38,7 @@ fn lag(mount: &MountStatus) -> Option<Problem> {
         MountState::Blocked => (
             LATE_TIME_MAX,
             "its cache fails, or a program keeps a transaction open without the write lock",
-            "The mount's log says which. End that transaction, or check the disk of its -cache.",
+            "The mount's log says which. End that transaction, or check the disk of its --cache.",
         ),
     };
     let cause = format!("The mount {} may serve old data: {cause}.", mount.name);
@@ -50,8 +50,8 @@ fn silence(status: &MountsStatus) -> Option<Problem> {
     let (name, _) = status.silent.iter().find(|(_, age)| ages.contains(age))?;
     Some(Problem::warning(
         format!("The mount {name} has stopped responding, and may serve old data."),
-        "Check its host, its network, and the disk of its -cache. If the host was retired, restart \
-         this node, or wait for ten minutes.",
+        "Check its host, its network, and the disk of its --cache. If the host was retired, \
+         restart this node, or wait for ten minutes.",
     ))
 }
 
@@ -115,7 +115,7 @@ fn holder(status: &MountsStatus, claims: &[Claim], awaits_application: bool) -> 
         cause,
         "Start wallaby mount PATH -- COMMAND on a host, or read the log of a mount that waits. If \
          the application is retired, release the lease: run its mount once with its usual flags, \
-         -create and the command `true`.",
+         --create and the command `true`.",
     ))
 }
 

@@ -9,9 +9,9 @@ use wallaby_runtime::health::checks::Problem;
 pub(super) fn contention() -> Option<Problem> {
     let shortages = Shortage::recent(SHOWN_FOR);
     let flags = if shortages.contains_key(&Shortage::Places) {
-        "-memory-limit and, if it is set, -database-max-open"
+        "--memory-limit and, if it is set, --database-max-open"
     } else {
-        "-memory-limit"
+        "--memory-limit"
     };
     let shortages = shortages.into_iter();
     let shortages = shortages.map(|(shortage, names)| format!("{shortage} ({})", names.join(", ")));

@@ -39,7 +39,7 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
     if peer.is_wiped {
         return Some(Problem::warning(
             format!("Node {name} has restarted without its data, and has not rejoined yet."),
-            "A node with -join rejoins once the cluster has a leader, for which a majority of the \
+            "A node with --join rejoins once the cluster has a leader, for which a majority of the \
              voters must run with their data. If that is impossible, recover with peers.json; \
              see: wallaby help cluster",
         ));
@@ -61,7 +61,7 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
                  to both clusters."
             ),
             "Decide which data to keep. Stop the nodes that have the other data, move their \
-             data directories aside, and start them with -join.",
+             data directories aside, and start them with --join.",
         ));
     }
     let Some(TransportError::Security { reason, .. }) = &peer.error else {

@@ -67,7 +67,7 @@ fn problem(error: &str) -> Problem {
         format!("The node cannot read the schema of its database: {error}."),
         "Cancel slow queries (see /statements), and check the node's memory, its disk and its \
          limit on open files. If the schema is malformed, replace the database with a backup \
-         (wallaby import -replace).",
+         (wallaby import --replace).",
     )
 }
 

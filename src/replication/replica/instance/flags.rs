@@ -34,7 +34,7 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
         };
         let not_captured = match &started {
             Err(LeaderError::Rejected(error @ RequestError::NotCommitted(_))) => {
-                let cause = format!("Changes are not captured despite -cdc-config: {error}.");
+                let cause = format!("Changes are not captured despite --cdc-config: {error}.");
                 Some(Problem::critical(cause, "Check the leader's disk space."))
             }
             _ => None,
@@ -42,8 +42,8 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
         reported.set(Check::ChangeCapture, not_captured);
         let not_enforced = replica.store.settings.contradicts_flag().then(|| {
             Problem::warning(
-                "Foreign keys are not enforced despite -fk: a client ran PRAGMA foreign_keys=OFF.",
-                "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with -fk. Then \
+                "Foreign keys are not enforced despite --fk: a client ran PRAGMA foreign_keys=OFF.",
+                "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with --fk. Then \
                  run PRAGMA foreign_key_check.",
             )
         });
@@ -57,7 +57,7 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
     }
 }
 
-/// On any node, asks the leader to enable capture for `-cdc-config` if that is due.
+/// On any node, asks the leader to enable capture for `--cdc-config` if that is due.
 pub(crate) async fn request_webhook_start(replica: &Arc<Replica>) -> Result<(), LeaderError> {
     if !replica.settings_leader.awaits_webhook() {
         return Ok(());

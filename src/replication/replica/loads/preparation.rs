@@ -146,5 +146,5 @@ fn validation_error(validation_error: ValidationError) -> RequestError {
 const NOT_EMPTY: &str = "the database is not empty, and replacing it was not requested";
 const WRITES_SCHEMA: &str = "this SQL writes the schema table, as dumps with full-text or R-tree \
      tables do, so it cannot be added to a database that is not empty. Name the tables to load \
-     (/db/load?tables=a,b or wallaby import -tables a,b), or replace the whole database \
-     (/db/load?replace or wallaby import -replace)";
+     (/db/load?tables=a,b or wallaby import --tables a,b), or replace the whole database \
+     (/db/load?replace or wallaby import --replace)";

@@ -147,7 +147,7 @@ impl FileLoad<'_> {
                 let bytes_max = self.loads.options.transaction_bytes_max;
                 return Err(LeaderError::Rejected(RequestError::TooLarge(format!(
                     "the load would overwrite more than {bytes_max} bytes of the current database \
-                     (-max-transaction-bytes). {EMPTY_FIRST}"
+                     (--max-transaction-bytes). {EMPTY_FIRST}"
                 ))));
             }
             start = end;
@@ -398,5 +398,5 @@ const ENLARGE: &str = "Nothing was changed; free disk space there, or enlarge th
 const EMPTY_FIRST: &str = "Nothing was changed. An empty database takes a file of any size, so use \
     a new one or a fork, or back up and empty this one first; see \"Replace a large \
     database\" in `wallaby help backup`";
-const NOT_FINALIZED: &str = "the file exceeds -max-transaction-bytes; to load a file of any size, \
+const NOT_FINALIZED: &str = "the file exceeds --max-transaction-bytes; to load a file of any size, \
     run `wallaby members finalize` first";

@@ -107,7 +107,7 @@ impl Mounts {
             .ok_or_else(|| {
                 RequestError::Busy(format!(
                     "too many mounts are connected (the limit is {mounts_max}); stop one, or raise \
-                 -memory-limit"
+                 --memory-limit"
                 ))
             })
     }

@@ -269,7 +269,7 @@ async fn move_to(link: &Link<'_>, name: Option<&str>) -> Result<String, MoveErro
         return Err(MoveError::NoHolder);
     }
     let has_moved = || mounts.settings.get().mount_lease.holder != before.holder;
-    // The holder's `-stop-timeout` bounds this wait.
+    // The holder's `--stop-timeout` bounds this wait.
     while !has_moved() && running().is_some() {
         // A holder that connects again has missed the request.
         mounts.mount_registry.recall_lease(before, &successor.name);

@@ -108,7 +108,7 @@ fn identity_of(
         return Ok(identity);
     };
     if options.recovery.is_some() || options.bootstrap_expect > 0 || options.discovery.is_some() {
-        let what = "only the default database can use peers.json, -bootstrap-expect or discovery";
+        let what = "only the default database can use peers.json, --bootstrap-expect or discovery";
         return Err(Error::Configuration(what.to_owned()));
     }
     match identity.cluster {

@@ -122,7 +122,7 @@ pub(super) async fn open_replica(
         let membership = Arc::clone(membership);
         let endpoint = endpoint.clone();
         let health = Arc::clone(&replica.env.health);
-        tasks.spawn("verify -join", async move {
+        tasks.spawn("verify --join", async move {
             membership
                 .verify_join_targets(&endpoint, &raft, &health)
                 .await;

@@ -71,9 +71,9 @@ checks! {
     Checkpoint = "checkpoint",
     /// The node rejects backups, or has given one up.
     Backup = "backup",
-    /// A voter's `-archive` is missing or differs from the cluster's.
+    /// A voter's `--archive` is missing or differs from the cluster's.
     ArchiveConfig = "archive_config",
-    /// A voter's `-auto-backup` is missing.
+    /// A voter's `--auto-backup` is missing.
     AutoBackupConfig = "auto_backup_config",
     /// Uploads to the archive fail or hang.
     Archive = "archive",
@@ -83,9 +83,9 @@ checks! {
     ArchiveIntegrity = "archive_integrity",
     /// The last test restore from the archive failed.
     ArchiveVerification = "archive_verification",
-    /// `-auto-restore` is pending, fails or hangs.
+    /// `--auto-restore` is pending, fails or hangs.
     AutoRestore = "auto_restore",
-    /// `-auto-backup` fails or hangs.
+    /// `--auto-backup` fails or hangs.
     AutoBackup = "auto_backup",
     /// The users file or the HTTP certificate has changed, and cannot be loaded.
     Credentials = "credentials",
@@ -97,11 +97,11 @@ checks! {
     LogOutput = "log_output",
     /// The wall clock is wrong.
     Clock = "clock",
-    /// Foreign key enforcement contradicts `-fk`.
+    /// Foreign key enforcement contradicts `--fk`.
     ForeignKeys = "foreign_keys",
     /// A foreign key refers to a table that does not exist.
     DanglingKeys = "dangling_keys",
-    /// `-cdc-config` cannot enable change data capture.
+    /// `--cdc-config` cannot enable change data capture.
     ChangeCapture = "cdc_capture",
     /// Deliveries to the webhook fail, lag, or have missed changes.
     ChangeDelivery = "cdc_delivery",

@@ -12,7 +12,7 @@ use crate::requests::active_requests::SlowWrite;
 use crate::status::mounts::MountsStatus;
 use wallaby_transport::GroupId;
 
-/// How a node was started with respect to `-archive` or `-auto-backup`.
+/// How a node was started with respect to `--archive` or `--auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum BackupSetting {
     /// The flag is missing.
@@ -42,9 +42,9 @@ impl BackupSetting {
 /// The backup flags of a node, which all voters should share.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct BackupSettings {
-    /// `-archive`.
+    /// `--archive`.
     pub archive: BackupSetting,
-    /// `-auto-backup`.
+    /// `--auto-backup`.
     pub auto_backup: BackupSetting,
 }
 

@@ -73,7 +73,7 @@ pub enum Kind {
     SyncTime,
     /// Asks a node without a leader how far its copy reaches.
     Remains,
-    /// Asks whether the peer runs with `-auth`.
+    /// Asks whether the peer runs with `--auth`.
     HasUsers,
     /// Asks a voter how far its log reaches.
     LogEnd,

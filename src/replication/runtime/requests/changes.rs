@@ -237,7 +237,7 @@ pub enum FeedError {
 pub enum Gone {
     /// The log has been purged.
     #[error(
-        "the changes after index {index} are no longer retained (-cdc-retention){}",
+        "the changes after index {index} are no longer retained (--cdc-retention){}",
         unreachable.as_ref().map(|name| format!(", unless by {name}, which does not respond"))
             .unwrap_or_default()
     )]

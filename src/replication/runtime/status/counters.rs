@@ -126,17 +126,17 @@ counted! {
         ArchiveVerifications = ("archive", "proofs"),
         /// Failed verification restores from the archive.
         ArchiveVerificationsFailed = ("archive", "proofs_failed"),
-        /// Runs of PRAGMA optimize triggered by `-auto-optimize-int`.
+        /// Runs of PRAGMA optimize triggered by `--auto-optimize-int`.
         AutoOptimizes = ("store", "num_auto_optimizes"),
-        /// Failed runs of PRAGMA optimize triggered by `-auto-optimize-int`.
+        /// Failed runs of PRAGMA optimize triggered by `--auto-optimize-int`.
         AutoOptimizesFailed = ("store", "num_auto_optimizes_failed"),
         /// ReadIndex rounds in which this node confirmed its leadership with a quorum.
         ReadIndexRounds = ("store", "read_index_rounds"),
         /// ReadIndex requests sent to the leader; concurrent reads share one request.
         ReadIndexRequests = ("store", "read_index_questions"),
-        /// Runs of VACUUM triggered by `-auto-vacuum-int`.
+        /// Runs of VACUUM triggered by `--auto-vacuum-int`.
         AutoVacuums = ("store", "num_auto_vacuums"),
-        /// Failed runs of VACUUM triggered by `-auto-vacuum-int`.
+        /// Failed runs of VACUUM triggered by `--auto-vacuum-int`.
         AutoVacuumsFailed = ("store", "num_auto_vacuums_failed"),
         /// Checkpoints that copied the whole WAL into the database file.
         Checkpoints = ("db", "checkpoints"),

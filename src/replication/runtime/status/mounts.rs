@@ -21,7 +21,7 @@ pub struct MountsStatus {
 /// One connected mount.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct MountStatus {
-    /// Its `-name`, without control characters.
+    /// Its `--name`, without control characters.
     pub name: String,
     /// The address from which it has connected.
     pub address: Option<IpAddr>,

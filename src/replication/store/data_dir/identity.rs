@@ -43,7 +43,7 @@ pub struct Identity {
     /// Whether this node generated the cluster ID. Only that node may initialize Raft. A node that
     /// joined a cluster must wait for the leader, regardless of its flags.
     pub is_bootstrapper: bool,
-    /// The value of `-node-id`, or the advertised Raft address at the first start.
+    /// The value of `--node-id`, or the advertised Raft address at the first start.
     pub name: String,
     /// The cluster version that this node has adopted. Older releases reject the directory.
     pub cluster_version: ClusterVersion,
@@ -73,7 +73,7 @@ impl Identity {
                 let identity = Self::decode(&bytes, &path)?;
                 match name {
                     Some(name) if name != identity.name => Err(Error::Configuration(format!(
-                        "{} belongs to node {:?}, but -node-id is {name:?}; use the original \
+                        "{} belongs to node {:?}, but --node-id is {name:?}; use the original \
                          node ID, or give the new node its own data directory",
                         dir.display(),
                         identity.name

@@ -259,7 +259,7 @@ impl DiskSpace {
         let size_bytes = database_bytes.max(self.measured.get().main);
         let growth_bytes = limits.database_bytes_max.saturating_sub(size_bytes);
         let remedy = "Free disk space or enlarge the disk. If the database has filled it, delete \
-                      rows or drop a table. The node needs no restart. A lower -log-segment \
+                      rows or drop a table. The node needs no restart. A lower --log-segment \
                       shrinks the reserve on a small volume. A node that has completed a rebuild \
                       no longer needs its corrupt-* directories.";
         if !self.blocked.lock().is_empty()

@@ -87,7 +87,7 @@ pub fn begin(
         };
         return Err(Error::Configuration(format!(
             "{}; this node cannot start: it knows no other cluster member to rebuild from. If \
-             there are other members, start it with -join and their addresses; otherwise \
+             there are other members, start it with --join and their addresses; otherwise \
              {salvage}restore a backup: move {} away, restart the node, and POST the backup to \
              /db/load",
             describe(corruption),

@@ -16,14 +16,14 @@ use wallaby_runtime::requests::session::TransactionLimits;
 pub enum ExceededLimit {
     /// One pause has reached this idle timeout.
     #[error(
-        "was idle for {0:?} while other writers waited (-transaction-idle-timeout); keep \
+        "was idle for {0:?} while other writers waited (--transaction-idle-timeout); keep \
          transactions short"
     )]
     Idle(Duration),
     /// The sum of the pauses has reached this hold timeout.
     #[error(
-        "kept other writers waiting for {0:?} (-transaction-hold-timeout); spend less time between \
-         statements, commit more often, or give its user a longer `hold_limit`"
+        "kept other writers waiting for {0:?} (--transaction-hold-timeout); spend less time \
+         between statements, commit more often, or give its user a longer `hold_limit`"
     )]
     Hold(Duration),
 }

@@ -153,13 +153,13 @@ impl Transactions {
         let busy = |reason| {
             RequestError::Busy(format!(
                 "too many read transactions and cursors are open on this node \
-                 (-transaction-max-readers), and {reason}; try again later"
+                 (--transaction-max-readers), and {reason}; try again later"
             ))
         };
         let Ok(_waiter) = self.reader_waiters.try_acquire() else {
             // Those that wait may all belong to the client that holds the slots.
             let evicted = self.evict_reader(client);
-            return evicted.ok_or_else(|| busy("too many wait (-transaction-max-waiters)"));
+            return evicted.ok_or_else(|| busy("too many wait (--transaction-max-waiters)"));
         };
         let mut freed = pin!(Arc::clone(&self.reader_slots).acquire_owned());
         loop {
@@ -192,7 +192,7 @@ impl Transactions {
             idlest.filter(|reader| reader.idle() >= Some(self.limits.idle_timeout))
         {
             let reason =
-                "it was idle while all read connections were in use (-transaction-max-readers)";
+                "it was idle while all read connections were in use (--transaction-max-readers)";
             return evict(idlest, timed_out(reason));
         }
         let holdings = readers.iter().map(|reader| (reader.client_key(), 1));
@@ -201,7 +201,7 @@ impl Transactions {
             .iter()
             .filter(|reader| reader.client_key() == client);
         let victim = owned.max_by_key(|reader| reader.idle());
-        let reason = "its client held most of the read connections (-transaction-max-readers)";
+        let reason = "its client held most of the read connections (--transaction-max-readers)";
         evict(victim?, lost(reason))
     }
 
@@ -235,7 +235,7 @@ impl Transactions {
             total += bytes;
             if total > bytes_max {
                 reader.abort(lost(
-                    "open cursors and read transactions held too much memory (-memory-limit)",
+                    "open cursors and read transactions held too much memory (--memory-limit)",
                 ));
             }
         }
@@ -273,7 +273,7 @@ impl Transactions {
                 transaction.abort(revoked());
             } else if transaction.since.elapsed() > age_max {
                 let reason =
-                    format!("it was open for more than {age_max:?} (-transaction-timeout)");
+                    format!("it was open for more than {age_max:?} (--transaction-timeout)");
                 transaction.abort(timed_out(&reason));
             } else if transaction.with_location(growth) > growth_bytes_max {
                 transaction.abort(timed_out("its snapshot blocked checkpoints for too long"));

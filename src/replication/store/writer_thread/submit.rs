@@ -42,7 +42,7 @@ pub enum Rejection {
     /// The mount's user may only read.
     #[error(
         "the mount's user lacks the permission `mount`, which no token has; grant it to a user in \
-         the -auth file of every node"
+         the --auth file of every node"
     )]
     NotPermitted,
     /// An operator has blocked the writes.

@@ -128,7 +128,7 @@ impl DatabasesAdmin {
             let records_max = self.default.config().memory.databases();
             if self.catalog.count() >= records_max {
                 return Err(DatabaseError::Invalid(format!(
-                    "-memory-limit allows {records_max} databases; raise it, or purge deleted ones"
+                    "--memory-limit allows {records_max} databases; raise it, or purge deleted ones"
                 )));
             }
             if !self.catalog.put(&record).await? {
@@ -251,7 +251,7 @@ impl DatabasesAdmin {
         if record.delete_protection || self.change(record.uuid, &delete).await?.delete_protection {
             return Err(DatabaseError::Invalid(format!(
                 "database {name:?} has delete_protection; turn it off with `wallaby database \
-                 configure {name} -delete-protection=false`"
+                 configure {name} --delete-protection=false`"
             )));
         }
         Ok(())
@@ -395,7 +395,7 @@ impl DatabasesAdmin {
                  command when the object store responds"
             );
             if request.0.is_none() {
-                return Err(DatabaseError::Invalid(note + ", or add `-from survivor`"));
+                return Err(DatabaseError::Invalid(note + ", or add `--from survivor`"));
             }
             notes.push(note + ".");
         }
@@ -448,7 +448,7 @@ impl DatabasesAdmin {
             return Ok(None);
         }
         self.survivors.add_files(key, &mut found).await?;
-        // A database that awaits its restore may be only in the archive of `-auto-restore`.
+        // A database that awaits its restore may be only in the archive of `--auto-restore`.
         let awaits_restore = group.is_none() && record.source == Some(Source::Archive);
         let from = from.or(awaits_restore.then_some(RecoverFrom::Archive));
         let choice = comparison::choose(
@@ -497,13 +497,13 @@ impl DatabasesAdmin {
             }
             (Ok(_), None) => "it was deleted".to_owned(),
             (Ok(_), Some(failure)) => {
-                format!("{failure}; otherwise, choose another copy with -from")
+                format!("{failure}; otherwise, choose another copy with --from")
             }
             (Err(error), None) => return Err(error),
             (Err(_), Some(failure)) => {
                 return Err(DatabaseError::Pending(format!(
                     "cannot recover {name:?} yet: {failure}; the cluster keeps trying, unless you \
-                     choose another copy with -from"
+                     choose another copy with --from"
                 )));
             }
         };

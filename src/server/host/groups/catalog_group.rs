@@ -181,7 +181,7 @@ impl CatalogBootstrapper {
         let unknown = |error| {
             DatabaseError::Unavailable(format!(
                 "the archive may have databases that the nodes in peers.json lack, and cannot be \
-                 read ({error}); repair it, or run `wallaby database recover _catalog -from \
+                 read ({error}); repair it, or run `wallaby database recover _catalog --from \
                  survivor`"
             ))
         };
@@ -247,7 +247,7 @@ impl CatalogBootstrapper {
                 None if is_own && !self.default.config().is_archived => {
                     return Err(DatabaseError::Invalid(
                         "no replica of the catalog is reachable; start a node that has one, or add \
-                         `-from survivor` to rebuild it from the databases, without their tokens"
+                         `--from survivor` to rebuild it from the databases, without their tokens"
                             .to_owned(),
                     ));
                 }

@@ -119,7 +119,7 @@ impl Seeds {
         if self.operations()?.list().await?.is_empty() && self.adopter.held().await?.is_empty() {
             return Err(DatabaseError::unavailable(
                 "the cluster had named databases, but the archive has none; put its folder \
-                 `databases` back, or give them up with `wallaby database recover _catalog -from \
+                 `databases` back, or give them up with `wallaby database recover _catalog --from \
                  survivor`",
             ));
         }
@@ -238,7 +238,7 @@ impl Seeds {
                 tables.rotate_secret(None).await?;
                 tracing::warn!(
                     "this cluster is a copy, and rejects the tokens of the original; to keep \
-                     them, restore again with -auto-restore-replaces"
+                     them, restore again with --auto-restore-replaces"
                 );
             }
             // The bootstrapper has the best surviving replica, if there is any.

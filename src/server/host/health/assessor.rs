@@ -170,7 +170,7 @@ impl Assessor {
             Some(_) if is_incomplete => {
                 let problem = Problem::critical(
                     "The recovered catalog may lack databases, deletions and revocations.",
-                    "Wait for the object store; `wallaby database recover -all` shows its error.",
+                    "Wait for the object store; `wallaby database recover --all` shows its error.",
                 );
                 judge.judge_absent(CATALOG_NAME, problem);
             }
@@ -242,8 +242,8 @@ impl Assessor {
         let error = error.unwrap_or_else(|| "; the leader's status shows any error".to_owned());
         Problem::critical(
             format!("The catalog of databases is not restored yet{error}."),
-            "Start all voters, with -auto-restore if the cluster comes from an archive. If this \
-             lasts after peers.json, run `wallaby database recover -all`.",
+            "Start all voters, with --auto-restore if the cluster comes from an archive. If this \
+             lasts after peers.json, run `wallaby database recover --all`.",
         )
     }
 }

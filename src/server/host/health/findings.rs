@@ -36,7 +36,7 @@ pub(super) fn add_evidence(
     }
     if let Some((name, _)) = evidence.iter().find(|(_, node)| node.may_start_empty) {
         checks.notes.push(format!(
-            "Node {name} could start empty without its volume. In production, add -cluster-exists."
+            "Node {name} could start empty without its volume. In production, add --cluster-exists."
         ));
     }
     let recorded = evidence.values().flat_map(|node| &node.report.problems);
@@ -112,20 +112,21 @@ pub(super) fn compare_settings(
             );
             (votes || setting.starts_with("-auth")) && counts(value) && all > 0 && 2 * same <= all
         });
+        // The names are part of the protocol, where they have one dash.
         let differing = Vec::from_iter(
             differing
-                .map(|(setting, _)| setting.as_str())
+                .map(|(setting, _)| format!("-{setting}"))
                 .take(NAMES_MAX),
         );
         let cause = if !own.report.has_users && reports().any(|other| other.has_users) {
-            format!("Node {name} has no -auth, so anyone has access to all data there.")
+            format!("Node {name} has no --auth, so anyone has access to all data there.")
         } else if !differing.is_empty() {
             format!(
                 "Node {name} differs from the voters in {}.",
                 differing.join(", ")
             )
         } else if votes && reports().any(|other| other.replicas > own.report.replicas) {
-            format!("Node {name} has a lower -database-replicas than another, which prevails.")
+            format!("Node {name} has a lower --database-replicas than another, which prevails.")
         } else {
             continue;
         };
@@ -162,8 +163,8 @@ pub(super) fn compare_archives(
         Some([reader, writer]) if is_archive_split => {
             let problem = Problem::critical(
                 format!("Node {reader} cannot see or decrypt what node {writer} archives."),
-                "Let -archive lead to the same store on all nodes; a file:// URL needs a shared \
-                 file system. Give every node all keys in -archive-key.",
+                "Let --archive lead to the same store on all nodes; a file:// URL needs a shared \
+                 file system. Give every node all keys in --archive-key.",
             );
             checks.add(Check::ArchiveConfig, writer, None, problem);
         }

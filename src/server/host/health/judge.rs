@@ -23,7 +23,7 @@ pub(super) struct Intent {
     pub(super) size: usize,
     /// The voters that count for `size`, although they were reaped or have left.
     pub(super) departed: Vec<String>,
-    /// `-database-replicas`.
+    /// `--database-replicas`.
     pub(super) replicas: usize,
     pub(super) is_archived: bool,
 }
@@ -54,7 +54,7 @@ impl<'a> Judge<'a> {
         promises[Promise::Recoverable] = Judgement::kept(if intent.is_archived {
             "the archive lacks at most 10 s of writes"
         } else {
-            "a backup can be taken; there is no -archive"
+            "a backup can be taken; there is no --archive"
         });
         let safe = || Judgement::kept("every database keeps its quorum");
         health.stop = BTreeMap::from_iter(nodes.0.keys().map(|name| (name.clone(), safe())));
@@ -125,7 +125,7 @@ impl<'a> Judge<'a> {
             self.health.promises[Promise::Redundant].lower(Verdict::Broken, reason);
             let problem = Problem::warning(
                 format!("The node waits for {timeout:?} before it replaces a lost leader."),
-                "Lower -raft-election-timeout to at most 12s.",
+                "Lower --raft-election-timeout to at most 12s.",
             );
             self.health.add(Promise::Redundant, node, None, problem);
         }
@@ -300,7 +300,7 @@ impl<'a> Judge<'a> {
         let reason = || match self.intent.size {
             1 => "the cluster has one voter, and no redundancy".to_owned(),
             2 => "the cluster has two voters, and no redundancy".to_owned(),
-            _ => "with -database-replicas below 3, named databases have no redundancy".to_owned(),
+            _ => "with --database-replicas below 3, named databases have no redundancy".to_owned(),
         };
         self.health.promises[Promise::Redundant].lower(Verdict::NotIntended, reason);
         for (node, _) in replicas.voters() {
@@ -319,7 +319,7 @@ impl<'a> Judge<'a> {
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
                 "Start their nodes, or solve the other problems of those. Only if their data or \
-                 their logs are lost for good, use `wallaby database recover -all`; see `wallaby \
+                 their logs are lost for good, use `wallaby database recover --all`; see `wallaby \
                  help recovery`.",
             ),
         };
@@ -342,7 +342,7 @@ impl<'a> Judge<'a> {
                      log, CPU, disk and network."
                 }
                 Fitness::CrowdedOut => &format!(
-                    "Raise -database-max-open, or end the work that keeps databases open: {}.",
+                    "Raise --database-max-open, or end the work that keeps databases open: {}.",
                     self.survey.holders(node)
                 ),
                 Fitness::Lost => REPAIR_REMEDY,
@@ -368,7 +368,7 @@ impl<'a> Judge<'a> {
                 "Wait for the change of the members to finish.".to_owned()
             } else {
                 format!(
-                    "Start the nodes that were reaped or have left with -join, or add others. To \
+                    "Start the nodes that were reaped or have left with --join, or add others. To \
                      keep the smaller cluster, run: {commands}"
                 )
             };
@@ -404,7 +404,7 @@ impl<'a> Judge<'a> {
             let cause = "Commits have not reached the archive in time. Losing all nodes now would \
                          lose them.";
             let remedy = "The cluster keeps uploading. Check the object store, the network path \
-                          to it, and -archive-rate.";
+                          to it, and --archive-rate.";
             let problem = if age >= Some(UNARCHIVED_CRITICAL_AGE) {
                 Problem::critical(cause, remedy)
             } else {
@@ -448,7 +448,7 @@ const UNARCHIVED_CRITICAL_AGE: Duration = Duration::from_secs(300);
 const REPAIR_REMEDY: &str = "The cluster repairs this. Stop no other node until it has. If the \
     node was started from an old copy of its data, start it with an empty directory instead.";
 const NO_LEADER_REMEDY: &str = "Check that a majority of its nodes is running, and that they have \
-                                not reached -database-max-open.";
+                                not reached --database-max-open.";
 
 #[cfg(test)]
 mod tests;

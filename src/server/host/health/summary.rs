@@ -32,9 +32,9 @@ pub struct DatabasesSummary {
 /// The replicas of named databases on one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct NodeSummary {
-    /// The node's value of `-node-id`.
+    /// The node's value of `--node-id`.
     pub name: String,
-    /// The node's value of `-zone`.
+    /// The node's value of `--zone`.
     pub zone: Option<String>,
     /// Whether the node responds. Otherwise its numbers are the last known ones.
     pub reachable: bool,

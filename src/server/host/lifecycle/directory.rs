@@ -5,7 +5,7 @@
 //! | `GROUP/` | a replica, laid out like the data directory itself |
 //! | `GROUP/record` | the XXH3-64 of the rest, little-endian; a [`ReplicaRecord`] as JSON |
 //! | `unsettled/UUID.GROUP` | empty; the replica is *dirty*: open, or closed with work left |
-//! | `archive` | the value of `-archive` under which the other replicas became clean |
+//! | `archive` | the value of `--archive` under which the other replicas became clean |
 //! | `raft-ids` | the Raft IDs of the default database and the catalog at that time |
 //! | `trash/TIME.GROUP/` | a replica that was removed at that Unix time |
 //! | `scratch/GROUP/` | the initial data of a group that is being bootstrapped |
@@ -196,7 +196,7 @@ impl Directory {
         wallaby_replica::scrub_files::finding(&self.replica(key.id))
     }
 
-    /// Marks `groups` as dirty if `-archive` has changed since they closed, so that each wakes
+    /// Marks `groups` as dirty if `--archive` has changed since they closed, so that each wakes
     /// and uploads its data to the new archive.
     pub(crate) fn follow_archive(&self, archive: &str, groups: &[GroupKey]) -> io::Result<()> {
         let path = self.0.join("archive");

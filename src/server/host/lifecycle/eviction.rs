@@ -9,7 +9,7 @@ use crate::record::GroupKey;
 /// The limits and times of the life cycle.
 #[derive(Clone, Copy)]
 pub(crate) struct Policy {
-    /// `-database-max-open`.
+    /// `--database-max-open`.
     pub(crate) open_max: usize,
     /// For how long a database stays awake after its last use.
     pub(crate) sleep_after: Duration,

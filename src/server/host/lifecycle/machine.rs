@@ -52,7 +52,7 @@ use crate::peers::messages::Purpose;
 use crate::record::{DatabaseId, GroupKey};
 use wallaby_mutants::Bug;
 
-/// The stage of a replica's life. `Opening` to `Closing` count toward `-database-max-open`.
+/// The stage of a replica's life. `Opening` to `Closing` count toward `--database-max-open`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum State {
     Asleep,
@@ -193,7 +193,7 @@ pub(crate) enum Rejection {
     Broken,
     #[error("the replica cannot be opened; see its node's log")]
     OpenFailed,
-    #[error("{0} databases are in use on this node (-database-max-open); retry later")]
+    #[error("{0} databases are in use on this node (--database-max-open); retry later")]
     Full(usize),
     #[error("the database did not wake in time; retry later")]
     TimedOut,

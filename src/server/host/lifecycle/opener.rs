@@ -219,7 +219,7 @@ impl Opener {
         };
         let mut config = self.config_of(key.id);
         if key.uuid == DatabaseId::CATALOG {
-            // `-http-max-response` limits clients, and must not keep the host from its records.
+            // `--http-max-response` limits clients, and must not keep the host from its records.
             config.result_bytes_max = wallaby_sql::Limits::default().result_bytes_max;
         }
         self.registry

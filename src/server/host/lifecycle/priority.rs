@@ -1,4 +1,4 @@
-//! Moves the leaderships of open replicas to the voters with the highest `-leader-priority`.
+//! Moves the leaderships of open replicas to the voters with the highest `--leader-priority`.
 //!
 //! Leadership only moves to a higher priority, and only after that node has been the best successor
 //! for a while. That time grows if the leadership keeps coming back, so it cannot flap. A database
@@ -49,7 +49,7 @@ pub(crate) async fn follow(default: Database, nodes: Arc<Nodes>, table: Arc<Repl
                 backoff.record_transfer(id);
             }
             if let Err(error) = outcome {
-                tracing::warn!(%error, "cannot follow -leader-priority; trying again later");
+                tracing::warn!(%error, "cannot follow --leader-priority; trying again later");
                 // The cause may be the successor, so the other groups start to wait again too.
                 planned.clear();
                 break;

@@ -371,7 +371,7 @@ impl Sleep {
         let decision = timeout(DECISION_TIMEOUT, frames.next()).await;
         let decision: Decision = decode(&decision.ok()?.ok()??).ok()?;
         database.archiving().update_archive_status(|status| {
-            // While `-archive` is being changed, the leader's archive may not be this node's.
+            // While `--archive` is being changed, the leader's archive may not be this node's.
             if let Some((_, index)) = decision.archived.filter(|(url, _)| *url == status.url) {
                 // A lower index means that the leader has found the archive to lack commits.
                 status.index = index;

@@ -323,9 +323,9 @@ pub(crate) struct History {
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Report {
     pub(crate) zone: Option<String>,
-    /// The node's value of `-database-replicas`.
+    /// The node's value of `--database-replicas`.
     pub(crate) replicas: usize,
-    /// Whether the node runs with `-auth`.
+    /// Whether the node runs with `--auth`.
     pub(crate) has_users: bool,
     /// The Raft ID of the node's replica of the catalog.
     pub(crate) catalog_raft_id: Option<u64>,
@@ -346,7 +346,7 @@ pub(crate) struct Report {
     /// Release 0.4 does not send this or any later field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) election_timeout: Option<Duration>,
-    /// The node's `-leader-priority`, unless that is zero.
+    /// The node's `--leader-priority`, unless that is zero.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) leader_priority: Option<NonZeroU8>,
     /// The terms that began when an operator moved a leadership away from this node.
@@ -358,7 +358,7 @@ pub(crate) struct Report {
 #[derive(Default, Deserialize, Serialize)]
 pub(crate) struct Evidence {
     pub(crate) report: Report,
-    /// Whether the node runs with `-archive`.
+    /// Whether the node runs with `--archive`.
     pub(crate) is_archived: bool,
     /// The longest election timeout of the node's replicas.
     pub(crate) election_timeout: Duration,
@@ -375,7 +375,7 @@ pub(crate) struct Evidence {
     pub(crate) states: Option<BTreeMap<GroupId, ReplicaStatus>>,
     /// `None` until the node has read when its replicas were scrubbed.
     pub(crate) scrubs: Option<ScrubAges>,
-    /// The open groups, if they reach `-database-max-open`.
+    /// The open groups, if they reach `--database-max-open`.
     pub(crate) occupants: Option<Vec<GroupId>>,
     #[serde(default)]
     pub(crate) capacity: Capacity,

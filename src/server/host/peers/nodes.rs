@@ -69,7 +69,7 @@ impl NodeList {
         }
     }
 
-    /// The number of replicas of each database: the highest `-database-replicas` of any member, so
+    /// The number of replicas of each database: the highest `--database-replicas` of any member, so
     /// that a wrong flag on one node removes no replica.
     pub(crate) fn replicas(&self) -> usize {
         self.0

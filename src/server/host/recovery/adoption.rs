@@ -186,7 +186,7 @@ impl Adopter {
             if may_have_replicas {
                 match operations.examine(uuid, Vec::new()).await {
                     Ok(Some(copy)) => record.group = Some(copy.end.group()),
-                    // Only the archive of `-auto-restore` has it, which no purge reaches.
+                    // Only the archive of `--auto-restore` has it, which no purge reaches.
                     Ok(None) => continue,
                     // The recovery of the database reports an archive that cannot be read.
                     Err(_) => {}

@@ -80,7 +80,7 @@ pub(crate) async fn choose(
         (None, Some(_)) => {
             return reject(&format!(
                 "No copy provably continues the others; choose one with `wallaby database \
-                     recover {name} -from survivor` or `-from archive`"
+                     recover {name} --from survivor` or `--from archive`"
             ));
         }
     };

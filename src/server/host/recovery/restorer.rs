@@ -227,7 +227,7 @@ fn unknown(cause: &dyn std::fmt::Display) -> DatabaseError {
     ))
 }
 
-const NO_ARCHIVE: &str = "a restore needs an archive; start the nodes with -archive";
+const NO_ARCHIVE: &str = "a restore needs an archive; start the nodes with --archive";
 const NOT_ARCHIVED: &str =
     "nothing was restored, because the last commits are not archived yet; see `wallaby status`";
 const NO_UNDO: &str = "nothing was restored, because the archive could not undo that; run \

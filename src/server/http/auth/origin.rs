@@ -5,13 +5,13 @@
 //! prevent this, and each rejects a request with a plain-text error:
 //!
 //! * **Origin (403).** A cross-site request (identified by `Origin`, or by `Sec-Fetch-Site` with
-//!   `cross-site` or `same-site`) is rejected unless `-http-allow-origin` is its origin or `*`.
+//!   `cross-site` or `same-site`) is rejected unless `--http-allow-origin` is its origin or `*`.
 //!   Links from other sites to the console still work.
 //! * **Host (421).** In DNS rebinding, an attacker points a domain at this node, so that the
 //!   browser treats the attacker's page and the node as one site. The requested host must therefore
 //!   be an IP address, a name that an attacker cannot register (a single label, or a name in a
-//!   private-use domain), the name in `-http-addr` or `-http-adv-addr`, or a name in
-//!   `-http-allow-host` or under `-database-domain`. This check applies to requests with either
+//!   private-use domain), the name in `--http-addr` or `--http-adv-addr`, or a name in
+//!   `--http-allow-host` or under `--database-domain`. This check applies to requests with either
 //!   header above, which only browsers set, to all requests if the node listens on loopback only,
 //!   and to the reads described below. Authenticated users are exempt, because a browser does not
 //!   send their password to another host. The console's files are exempt too: they are public, and
@@ -71,18 +71,18 @@ pub(crate) enum OriginError {
     /// The requested host is not allowed.
     #[error(
         "the host name in the Host or Origin header is not allowed (DNS rebinding protection); use \
-         the node's IP address or advertised name, start the node with -http-allow-host NAME, or \
-         enable authentication with -auth"
+         the node's IP address or advertised name, start the node with --http-allow-host NAME, or \
+         enable authentication with --auth"
     )]
     Host,
     /// The request comes from an origin that is not allowed.
-    #[error("cross-origin requests are rejected; allow an origin with -http-allow-origin")]
+    #[error("cross-origin requests are rejected; allow an origin with --http-allow-origin")]
     Origin,
     /// `Origin` differs from `Host`, and the browser does not say whether a proxy is the cause.
     #[error(
         "the Origin header does not match the Host header (cross-site request protection). Behind \
          a reverse proxy, forward the Host header with its port (nginx: proxy_set_header Host \
-         $http_host); see `wallaby help proxy`. To allow another site, set -http-allow-origin"
+         $http_host); see `wallaby help proxy`. To allow another site, set --http-allow-origin"
     )]
     HostMismatch,
 }

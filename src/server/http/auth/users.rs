@@ -1,4 +1,4 @@
-//! The users file (`-auth`), which lists users and their permissions in rqlite's format.
+//! The users file (`--auth`), which lists users and their permissions in rqlite's format.
 //!
 //! ```json
 //! [
@@ -14,7 +14,7 @@
 //! | `perms` | names of [`Permission`], `all`, or `join-read-replica` for `join-read-only` |
 //! | `databases` | names, `default` or `*`; without it the default database, or with `all` any |
 //! | `time_limit` | how long the statements of a request may run; defaults to that of `*` |
-//! | `hold_limit` | replaces `-transaction-hold-timeout`; defaults to that of `*` |
+//! | `hold_limit` | replaces `--transaction-hold-timeout`; defaults to that of `*` |
 //! | `libsql_level` | `linearizable` or `weak`, for libSQL's reads; not inherited from `*` |
 //! | `libsql_foreign_keys`, `libsql_timeout`, `libsql_concurrent` | see [`SessionOptions`] |
 //!
@@ -129,10 +129,10 @@ pub enum EntryError {
          \"default\" or \"*\""
     )]
     InvalidDatabases,
-    /// `-join-as` names a user whose password is stored only as a hash.
+    /// `--join-as` names a user whose password is stored only as a hash.
     #[error(
         "joining needs the plaintext password, but the entry has a hash; pass the password with \
-         -join-as-password-file"
+         --join-as-password-file"
     )]
     PlaintextRequired,
 }
@@ -648,7 +648,7 @@ impl Permissions {
     }
 }
 
-/// Returns the plaintext password of a user for `-join-as`, or `None` if there is no such user.
+/// Returns the plaintext password of a user for `--join-as`, or `None` if there is no such user.
 ///
 /// # Errors
 /// Fails if the file is unreadable, too large or malformed, or stores only a hash of the password.

@@ -55,9 +55,9 @@ const CHUNKS_MAX: usize = 4;
 const CHANGES_POSITION: HeaderName = HeaderName::from_static("x-wallaby-changes-position");
 const WARNING: HeaderName = HeaderName::from_static("x-wallaby-warning");
 const EMPTY_DEFAULT: &str = "the default database has no tables, but the cluster has named \
-    databases; choose one with -database NAME, or pass -database default";
+    databases; choose one with --database NAME, or pass --database default";
 const OVERSIZED_DUMP: &str = "a cluster like this one may be unable to load this dump, whose one \
-    transaction is too large for -max-transaction-bytes or the disks; back up as a SQLite file, \
+    transaction is too large for --max-transaction-bytes or the disks; back up as a SQLite file, \
     or make one from the dump with sqlite3";
 
 pub(crate) async fn handle(

@@ -203,7 +203,7 @@ fn status(error: &FeedError) -> StatusCode {
 fn message(database: &Database, error: &FeedError) -> String {
     match error {
         FeedError::Request(RequestError::NotPermitted(_)) => {
-            "the `changes` permission is missing; grant it in the -auth file of every node"
+            "the `changes` permission is missing; grant it in the --auth file of every node"
                 .to_owned()
         }
         FeedError::Gone(_) => match database

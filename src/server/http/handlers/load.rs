@@ -31,7 +31,7 @@ const BOOT_MAGIC: &[u8] = b"SQLite format 3";
 /// The granularity of disk space reservations.
 const UNIT_BYTES: usize = 1 << 20;
 const AMBIGUOUS: &str = "the cluster has several databases, so nothing was changed; choose the one \
-    to overwrite with -database NAME, or pass -database default";
+    to overwrite with --database NAME, or pass --database default";
 
 /// Handles `/db/load`.
 pub(crate) async fn handle(
@@ -113,7 +113,7 @@ async fn is_ambiguous(server: &Server, headers: &HeaderMap) -> bool {
     if !headers.contains_key("x-wallaby-implicit") || server.record.is_some() {
         return false;
     }
-    // A cluster that awaits `-auto-restore` has no list, and must accept the load.
+    // A cluster that awaits `--auto-restore` has no list, and must accept the load.
     let named = server.host.databases().list().await;
     named.is_ok_and(|named| named.iter().any(|record| record.deleted_at.is_none()))
 }
@@ -135,7 +135,7 @@ async fn adopt_identity(
         let adopting = admin.adopt_identity(archived, parameters.timeout, caller);
         adopting.await.map_err(|error| {
             RequestError::Unknown(format!(
-                "the data was loaded, but mounts may need -rebind: {error}"
+                "the data was loaded, but mounts may need --rebind: {error}"
             ))
         })?;
     }

@@ -2,7 +2,7 @@
 //!
 //! | Field | When | Meaning |
 //! |---|---|---|
-//! | `id` | always | `-node-id` |
+//! | `id` | always | `--node-id` |
 //! | `api_addr`, `addr` | known | URL of its HTTP interface; its Raft address |
 //! | `version` | always | empty if the member is unreachable |
 //! | `voter`, `reachable`, `leader` | always | |

@@ -81,4 +81,4 @@ async fn failure(
 }
 
 const NOT_JOINED: &str = "[+]not a member: the time allowed for joining a cluster has passed; \
-    check -join or discovery, and that the cluster has a leader";
+    check --join or discovery, and that the cluster has a leader";

@@ -31,7 +31,7 @@ pub enum ProtocolError {
     Baton,
     /// Stored SQL texts and sequences expand to more than this number of bytes.
     #[error(
-        "the statements of the request expand to more than {0} bytes; raise -http-max-body or \
+        "the statements of the request expand to more than {0} bytes; raise --http-max-body or \
          send smaller batches"
     )]
     Expansion(usize),

@@ -7,7 +7,7 @@ info:
     rqlite's HTTP API, libSQL's protocol (Hrana) and Wallaby's extensions. Any node accepts any
     request. `wallaby help endpoints` has examples, and `wallaby help responses` explains retries.
 
-    The roles in `security` are the permissions that a user needs if the node runs with `-auth`.
+    The roles in `security` are the permissions that a user needs if the node runs with `--auth`.
     A flag is on whenever it is present, whatever its value. OPTIONS returns 200 on every path.
 
     For a named database, put `/d/NAME` before the path or send the header `x-namespace`. Its

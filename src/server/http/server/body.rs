@@ -82,10 +82,10 @@ pub(crate) enum BodyError {
     #[error("too many request bodies at a time; send the request again later")]
     Overloaded,
     /// The body exceeds this limit in bytes.
-    #[error("request body larger than {0} bytes; raise -http-max-body or send smaller batches")]
+    #[error("request body larger than {0} bytes; raise --http-max-body or send smaller batches")]
     TooLarge(usize),
     /// The parsed body would exceed the whole budget, which holds this many values.
-    #[error("more than {0} values in one request; send smaller batches, or raise -memory-limit")]
+    #[error("more than {0} values in one request; send smaller batches, or raise --memory-limit")]
     TooManyValues(usize),
 }
 

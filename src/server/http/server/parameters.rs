@@ -34,7 +34,7 @@
 //! as long as there is a leader and the request was certainly not applied or has an idempotency
 //! key. `retries` is therefore unnecessary.
 //!
-//! Timeouts are clamped to `-http-max-timeout`.
+//! Timeouts are clamped to `--http-max-timeout`.
 //!
 //! An unknown value of `level` or `fmt` is rejected. rqlite falls back to the default, so a client
 //! that misspells `linearizable` silently reads stale data.

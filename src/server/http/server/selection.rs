@@ -1,5 +1,5 @@
 //! Determines which database a request names: by the path prefix `/d/NAME/`, the header
-//! `x-namespace`, or a host name under `-database-domain`.
+//! `x-namespace`, or a host name under `--database-domain`.
 
 use http::{HeaderName, Method, Request, Uri};
 

@@ -1,5 +1,5 @@
-//! TLS for HTTP: rqlited's flags `-http-cert`, `-http-key`, `-http-ca-cert`, `-http-verify-client`
-//! and `-http-verify-common-name`.
+//! TLS for HTTP: rqlited's flags `--http-cert`, `--http-key`, `--http-ca-cert`,
+//! `--http-verify-client` and `--http-verify-common-name`.
 //!
 //! Supports TLS 1.2 and later, and offers HTTP/2 and HTTP/1.1 in that order. All files are reloaded
 //! when they change; existing connections keep their settings.
@@ -36,7 +36,7 @@ pub struct TlsOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is unreadable or lacks the expected certificate or key.
-    #[error("-{flag} {file}: {source}")]
+    #[error("--{flag} {file}: {source}")]
     File {
         /// The flag that names the file, without the leading dash.
         flag: &'static str,
@@ -46,7 +46,7 @@ pub enum TlsError {
         source: pem::PemError,
     },
     /// The certificate and key were rejected, usually because they do not match.
-    #[error("-http-cert and -http-key cannot be used: {0}")]
+    #[error("--http-cert and --http-key cannot be used: {0}")]
     Settings(rustls::Error),
 }
 

@@ -65,7 +65,7 @@ fn problem(file: &Validity, verifiers: &str, now: i64) -> Option<Problem> {
     };
     let flag = file.flag;
     let time = from_unix(time, 0);
-    let cause = format!("A certificate in -{flag} {event} {time}.");
+    let cause = format!("A certificate in --{flag} {event} {time}.");
     let remedy = "Renew the certificate, unless the node's clock is wrong. The node loads the new \
                   files without a restart.";
     Some(if is_valid || !file.is_enforced {

@@ -1,5 +1,5 @@
 //! The leader's periodic audit of the archive: applies retention, checks the recovery window, reads
-//! each new snapshot back and, with `-archive-verify`, runs a full verification. If the newest
+//! each new snapshot back and, with `--archive-verify`, runs a full verification. If the newest
 //! state depends on a defective object, the audit requests a new snapshot.
 
 use std::sync::Arc;

@@ -54,7 +54,7 @@ impl Root {
             .timelines()
             .find(|timeline| Some(timeline.id().0) == id);
         if own.is_some_and(|own| !tree.is_eligible(own)) {
-            let reason = "another cluster was selected; give this one its own -archive URL";
+            let reason = "another cluster was selected; give this one its own --archive URL";
             return Err(wallaby_archive::Error::OutOfReach(reason.to_owned()));
         }
         Ok(tree)

@@ -344,7 +344,7 @@ impl Writer {
 fn misplaced() -> Problem {
     Problem::warning(
         "the archive is inside the data directory, and would be lost with it",
-        "Restart the node with an -archive URL on other storage.",
+        "Restart the node with an --archive URL on other storage.",
     )
 }
 
@@ -482,7 +482,7 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
                  the commits of timeline {timeline} after index {index}"
             ),
             format!(
-                "If the old cluster still runs, give this one its own -archive URL. To get those \
+                "If the old cluster still runs, give this one its own --archive URL. To get those \
                  commits back in place of the writes since the recovery, run `wallaby restore \
                  '{url}' --timeline {timeline} --database {name}`. Afterwards, or to discard them, \
                  run `wallaby archive select '{url}' --timeline {id}`."
@@ -492,10 +492,10 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
     Some(Problem::critical(
         format!("this cluster archives to timeline {id}, but {cause}"),
         format!(
-            "Give each cluster its own -archive URL, and a staging copy a new one at each refresh. \
-             If this cluster has the right data, run \
+            "Give each cluster its own --archive URL, and a staging copy a new one at each \
+             refresh. If this cluster has the right data, run \
              `wallaby archive select '{url}' --timeline {id}`. Otherwise select the right \
-             timeline, and restart this cluster with empty data directories and -auto-restore. A \
+             timeline, and restart this cluster with empty data directories and --auto-restore. A \
              copy that has used this archive can issue this cluster's tokens until you run \
              `wallaby token rotate`."
         ),
@@ -510,13 +510,13 @@ const STORE_REMEDY: &str = "Check the archive URL, the credentials, the bucket's
                             the network. Archiving resumes automatically.";
 const CONDITION_REMEDY: &str = "Restart the nodes with AWS_CONDITIONAL_PUT=disabled in their \
                                 environment, and let no other cluster write to this URL.";
-const KEY_REMEDY: &str = "Start the node with the archive's -archive-key, including its earlier \
+const KEY_REMEDY: &str = "Start the node with the archive's --archive-key, including its earlier \
                           keys. If one is lost, or to turn encryption on or off, use a new \
-                          -archive URL.";
-const NAME_REMEDY: &str = "Give each cluster its own -archive URL. If the archive is this \
-                           cluster's, correct -cluster-name, or run `wallaby archive rename URL \
+                          --archive URL.";
+const NAME_REMEDY: &str = "Give each cluster its own --archive URL. If the archive is this \
+                           cluster's, correct --cluster-name, or run `wallaby archive rename URL \
                            --cluster-name NAME`.";
-const UNSHARED_REMEDY: &str = "Let -archive lead to the same store on all nodes; a file:// URL \
+const UNSHARED_REMEDY: &str = "Let --archive lead to the same store on all nodes; a file:// URL \
                                needs a shared file system.";
-const OBSOLETE_REMEDY: &str = "Restart the nodes with a new -archive URL.";
+const OBSOLETE_REMEDY: &str = "Restart the nodes with a new --archive URL.";
 const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";

@@ -48,7 +48,7 @@ impl Label {
     pub(super) fn decide(&self, stored: &StoredBackup, started_empty: bool) -> Decision {
         match Self::of(stored) {
             Some(other) if other.name.is_some() && other.name != self.name => {
-                Decision::Conflict("belongs to a cluster with another -cluster-name")
+                Decision::Conflict("belongs to a cluster with another --cluster-name")
             }
             Some(other) if other.cluster == self.cluster && other.index > self.index => {
                 Decision::Conflict("is newer than this database, which may be a restored volume")

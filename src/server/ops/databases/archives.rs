@@ -1,4 +1,4 @@
-//! Finds and downloads named databases in the archives of `-archive` and `-auto-restore`. Blocks.
+//! Finds and downloads named databases in the archives of `--archive` and `--auto-restore`. Blocks.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::archiver::ArchiveOptions;
 use wallaby_replica::AppliedState;
 use wallaby_transport::GroupId;
 
-/// The archive of `-auto-restore`. It is opened for each use: a deleted database may need it weeks
+/// The archive of `--auto-restore`. It is opened for each use: a deleted database may need it weeks
 /// after the restore, and yet a node must start when it is gone.
 pub struct SourceArchive {
     /// The URL.

@@ -1,4 +1,4 @@
-//! Parses `-disco-config`: inline JSON or a JSON file, with `${NAME}` replaced by the environment
+//! Parses `--disco-config`: inline JSON or a JSON file, with `${NAME}` replaced by the environment
 //! variable `NAME`.
 
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ pub(super) fn text(flag: &str) -> Result<String, DiscoveryError> {
     Ok(env_vars::expand(&text, Syntax::Braced, |name| {
         tracing::warn!(
             name,
-            "variable in -disco-config is not set; using an empty value"
+            "variable in --disco-config is not set; using an empty value"
         );
     }))
 }

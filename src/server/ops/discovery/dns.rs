@@ -257,6 +257,6 @@ mod tests {
             "{error}"
         );
         let error = dns(RecordKind::Addresses, r#"{"nameserver":"a"}"#).unwrap_err();
-        assert!(error.to_string().contains("-disco-config"), "{error}");
+        assert!(error.to_string().contains("--disco-config"), "{error}");
     }
 }

@@ -5,14 +5,14 @@ use std::path::PathBuf;
 
 use wallaby_runtime::config::unknown_field::UnknownField;
 
-/// An invalid `-disco-mode` or `-disco-config`.
+/// An invalid `--disco-mode` or `--disco-config`.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
     /// The mode is not one of the supported modes.
-    #[error("-disco-mode: unknown mode `{0}`; expected consul-kv, dns, dns-srv or etcd-kv")]
+    #[error("--disco-mode: unknown mode `{0}`; expected consul-kv, dns, dns-srv or etcd-kv")]
     UnknownMode(String),
     /// The flag's value is neither inline JSON nor a readable file.
-    #[error("-disco-config: {value:?} is neither JSON nor a readable file: {source}")]
+    #[error("--disco-config: {value:?} is neither JSON nor a readable file: {source}")]
     UnreadableConfig {
         /// The flag's value.
         value: String,
@@ -20,25 +20,25 @@ pub enum DiscoveryError {
         source: io::Error,
     },
     /// The configuration is not valid JSON, or has an unknown or mistyped field.
-    #[error("-disco-config: {}", UnknownField::explain(.0))]
+    #[error("--disco-config: {}", UnknownField::explain(.0))]
     Json(#[from] serde_json::Error),
     /// The `dns-srv` configuration has no `service`.
-    #[error("-disco-config: dns-srv needs {{\"name\": ..., \"service\": ...}}")]
+    #[error("--disco-config: dns-srv needs {{\"name\": ..., \"service\": ...}}")]
     MissingService,
     /// The `dns` configuration has a `service`.
-    #[error("-disco-config: \"service\" requires -disco-mode dns-srv")]
+    #[error("--disco-config: \"service\" requires --disco-mode dns-srv")]
     UnexpectedService,
     /// The Consul `scheme` is not supported.
-    #[error("-disco-config: scheme must be http or https, not {0:?}")]
+    #[error("--disco-config: scheme must be http or https, not {0:?}")]
     InvalidScheme(String),
     /// The etcd `endpoints` list is empty.
-    #[error("-disco-config: endpoints must not be empty")]
+    #[error("--disco-config: endpoints must not be empty")]
     NoEndpoints,
     /// Only one of `cert_file` and `key_file` is set.
-    #[error("-disco-config: cert_file and key_file must be set together")]
+    #[error("--disco-config: cert_file and key_file must be set together")]
     IncompleteClientCertificate,
     /// A file named in `tls_config` cannot be read.
-    #[error("-disco-config: {}: {source}", file.display())]
+    #[error("--disco-config: {}: {source}", file.display())]
     ReadPem {
         /// The file.
         file: PathBuf,
@@ -46,7 +46,7 @@ pub enum DiscoveryError {
         source: io::Error,
     },
     /// A file named in `tls_config` is not valid PEM.
-    #[error("-disco-config: {}: {source}", file.display())]
+    #[error("--disco-config: {}: {source}", file.display())]
     InvalidPem {
         /// The file.
         file: PathBuf,
@@ -54,10 +54,10 @@ pub enum DiscoveryError {
         source: Box<ureq::Error>,
     },
     /// A file named in `tls_config` contains nothing usable.
-    #[error("-disco-config: {} has no certificate or private key", .0.display())]
+    #[error("--disco-config: {} has no certificate or private key", .0.display())]
     EmptyPem(PathBuf),
     /// The `key_file` contains no private key.
-    #[error("-disco-config: {} has no private key", .0.display())]
+    #[error("--disco-config: {} has no private key", .0.display())]
     NoPrivateKey(PathBuf),
 }
 

@@ -46,7 +46,7 @@ impl Entry {
 
 /// A key-value store that holds the leader key. All operations block.
 pub(super) trait Store: std::fmt::Debug + Send + Sync {
-    /// The value of `-disco-mode`.
+    /// The value of `--disco-mode`.
     fn mode(&self) -> &'static str;
 
     /// Reads the key, if it exists.

@@ -1,4 +1,4 @@
-//! Parses `-cdc-config`: a URL, `stdout`, or the path of a JSON file in rqlite's format.
+//! Parses `--cdc-config`: a URL, `stdout`, or the path of a JSON file in rqlite's format.
 
 use std::io;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub struct WebhookOptions {
     pub(super) backoff_max: Duration,
 }
 
-/// The reason `-cdc-config` is invalid. No message contains the endpoint, which may hold secrets.
+/// The reason `--cdc-config` is invalid. No message contains the endpoint, which may hold secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookConfigError {
     /// The file cannot be read.

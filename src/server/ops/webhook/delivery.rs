@@ -339,6 +339,6 @@ pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A rejection for size may be temporary, and small requests limit the throughput.
 const TOO_LARGE_TTL: Duration = Duration::from_secs(600);
 const TOO_LARGE_REMEDY: &str = "Raise the limit on the request body in the receiver or its proxy. \
-    Alternatively set row_ids_only or table_filter in -cdc-config, or transmit_max_retries to drop \
-    the message.";
+    Alternatively set row_ids_only or table_filter in --cdc-config, or transmit_max_retries to \
+    drop the message.";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -157,8 +157,8 @@ impl WebhookState {
         }
         let cause =
             format!("The webhook's backlog is {backlog}, and changes beyond {max} may be lost.");
-        let remedy = "Check the receiver and the leader's -cdc-config. Raise -cdc-max-backlog for \
-                      more bytes, or -memory-limit for more entries.";
+        let remedy = "Check the receiver and the leader's --cdc-config. Raise --cdc-max-backlog \
+                      for more bytes, or --memory-limit for more entries.";
         let problem = if backlog.exceeds(max) {
             Problem::critical
         } else {
@@ -171,7 +171,7 @@ impl WebhookState {
         let time_us = self.progress.lock().reached_time_us?;
         let lag = Duration::from_micros(now_us().saturating_sub(time_us));
         let cause = format!("The webhook is {} s behind the database.", lag.as_secs());
-        let remedy = "Make the receiver faster, or raise max_batch_size in -cdc-config.";
+        let remedy = "Make the receiver faster, or raise max_batch_size in --cdc-config.";
         (lag >= SLOW + self.options.batch_delay_max).then(|| Problem::warning(cause, remedy))
     }
 
@@ -182,7 +182,7 @@ impl WebhookState {
             "The leader has delivered no changes for {} s.",
             waited.as_secs()
         );
-        let remedy = "Start every voter with the same -cdc-config, and check the receiver.";
+        let remedy = "Start every voter with the same --cdc-config, and check the receiver.";
         (waited >= limit).then(|| Problem::warning(cause, remedy))
     }
 }
@@ -194,7 +194,7 @@ pub(super) fn now_us() -> u64 {
 }
 
 pub(super) const RECEIVER_REMEDY: &str =
-    "Check that the receiver in -cdc-config is running, and that it responds with 200 or 202.";
+    "Check that the receiver in --cdc-config is running, and that it responds with 200 or 202.";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A delay of this length is a warning.
 const SLOW: Duration = Duration::from_secs(30);

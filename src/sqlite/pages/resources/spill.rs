@@ -374,7 +374,7 @@ impl State {
         let budget = options.disk_bytes_max.min(spare / 3 * 2);
         let exhausted = || {
             let remedy = if budget == options.disk_bytes_max {
-                "raise -max-spill-bytes"
+                "raise --max-spill-bytes"
             } else {
                 "free disk space"
             };

@@ -234,7 +234,7 @@ pub enum Shortage {
     Heap,
     /// The disk space for spill files.
     SpillSpace,
-    /// The places of `-database-max-open`.
+    /// The places of `--database-max-open`.
     Places,
     /// The slots for backups.
     Backups,

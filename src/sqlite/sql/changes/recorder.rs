@@ -310,7 +310,7 @@ impl Recording {
 fn too_large(table: &Table, code: i32, why: &str) -> Failure {
     let message = format!(
         "a row of table {} is too large for change data capture: {why}; store smaller rows, raise \
-         -memory-limit on all nodes, or run `wallaby changes disable`",
+         --memory-limit on all nodes, or run `wallaby changes disable`",
         table.layout.name
     );
     Failure::new(code, message)

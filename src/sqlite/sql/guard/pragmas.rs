@@ -341,7 +341,7 @@ const REJECTED: [(&str, &str); 13] = [
     ),
 ];
 const NO_ENCRYPTION: &str =
-    "the database is not encrypted; encrypt the volumes, and use -archive-key";
+    "the database is not encrypted; encrypt the volumes, and use --archive-key";
 const OUTSIDE_DATABASE: &str = "this would let the server write files outside the database";
 const SHARED_LIMIT: &str = "this limit would apply to all clients";
 

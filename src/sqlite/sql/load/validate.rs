@@ -249,7 +249,7 @@ fn notices(report: Report) -> Vec<String> {
     notices.extend(report.unchecked.into_iter().map(|line| {
         format!(
             "{line}; statements that need a missing function, collation or module fail until all \
-             nodes load an extension that defines it (-extensions-path)"
+             nodes load an extension that defines it (--extensions-path)"
         )
     }));
     notices

@@ -12,7 +12,7 @@ const VALUE_WEIGHT: usize = 32;
 const COLUMN_BYTES: usize = 64;
 
 const VALUE_UNAVAILABLE: &str = "result too large: out of memory for a long value; select it in \
-    parts with substr(), or raise -memory-limit";
+    parts with substr(), or raise --memory-limit";
 
 /// How the rows of a statement are returned.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

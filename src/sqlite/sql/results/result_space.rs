@@ -110,12 +110,12 @@ impl RowsBuilder<'_> {
     pub(crate) fn check(&self, bytes: usize) -> Result<(), Failure> {
         let message = if self.bytes + bytes > self.space.bytes_left {
             "result too large: the rows of one request exceed the limit of this node, \
-             -http-max-response; select fewer rows, use a cursor, or raise the limit"
+             --http-max-response; select fewer rows, use a cursor, or raise the limit"
                 .to_owned()
         } else if self.bytes + bytes - self.row_start > self.space.row_bytes_max {
             format!(
                 "result too large: a row exceeds {} MiB; select long values in parts with \
-                 substr(), or raise -memory-limit",
+                 substr(), or raise --memory-limit",
                 self.space.row_bytes_max >> 20
             )
         } else {
@@ -207,7 +207,7 @@ fn unstored(error: &io::Error) -> Failure {
 
 fn too_many_results() -> Failure {
     let message = "result too large: the column names of this request's results do not fit into \
-        memory; send fewer statements in one request, or raise -memory-limit";
+        memory; send fewer statements in one request, or raise --memory-limit";
     Failure::new(RESULT_TOO_LARGE, message)
 }
 

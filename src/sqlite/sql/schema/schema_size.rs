@@ -13,7 +13,7 @@ use crate::schema::prepare;
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
     "the schema would need more than {} KiB of memory in each connection; drop tables, indexes, \
-     views or triggers, or raise -memory-limit on all nodes",
+     views or triggers, or raise --memory-limit on all nodes",
     schema_bytes_max() >> 10
 )]
 pub struct SchemaTooLarge;

@@ -35,7 +35,7 @@ pub(crate) fn check_fits(connection: &Connection) -> Result<(), Failure> {
     let cause = match wallaby_pages::check_transaction(connection, used, used / 3) {
         Ok(()) => return Ok(()),
         Err(FullReason::TooLarge { bytes_max }) => {
-            format!("exceeds the {bytes_max} bytes of -max-transaction-bytes")
+            format!("exceeds the {bytes_max} bytes of --max-transaction-bytes")
         }
         Err(_) => "needs four times its size in free disk space on each node".to_owned(),
     };

@@ -34,7 +34,7 @@ voters:
   # Voters prefer different machines and zones. With `required`, a voter stays pending instead of
   # sharing a value of the node label `topologyKey` with another.
   antiAffinity: {required: false, topologyKey: kubernetes.io/hostname}
-  # Further flags, each as one word: -fk, -log-level=debug.
+  # Further flags, each as one word: --fk, --log-level=debug.
   extraArgs: []
 
 # Non-voting members behind their own Service.

@@ -13,7 +13,7 @@ use crate::{process, scratch};
 pub enum Mistake {
     /// The node gets a flag with which its queries fail.
     DifferingFlag,
-    /// The node runs without `-archive`.
+    /// The node runs without `--archive`.
     MissingFlag,
     /// The node archives to another directory.
     ChangedArchive,
@@ -21,7 +21,7 @@ pub enum Mistake {
     MissingVolume,
     /// The node's files that match this pattern are deleted.
     DeletedFiles(&'static str),
-    /// A restored copy keeps the cluster's `-archive`, and drops all tables.
+    /// A restored copy keeps the cluster's `--archive`, and drops all tables.
     StrayClone,
 }
 

@@ -348,7 +348,7 @@ fn oversized_result_fails_and_rolls_back() {
     );
     let error = failed(
         "result too large: the rows of one request exceed the limit of this node, \
-         -http-max-response; select fewer rows, use a cursor, or raise the limit",
+         --http-max-response; select fewer rows, use a cursor, or raise the limit",
     );
     let many = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM c LIMIT 1000)";
     let insert = format!("INSERT INTO foo {many} SELECT x, 'row ' || x FROM c RETURNING *");

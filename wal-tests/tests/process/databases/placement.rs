@@ -161,7 +161,7 @@ fn lower_replica_count_on_most_nodes_is_reported_and_removes_nothing() {
     cluster.start_all(&Formation::Join);
     wait_voters(&mut cluster, 3);
     let _ = add(&cluster, "alpha");
-    cluster.wait_problem(0, "flags", &["lower -database-replicas"]);
+    cluster.wait_problem(0, "flags", &["lower --database-replicas"]);
     wait_settled(&mut cluster);
     assert_eq!(holders(&record(cluster.address(0), "alpha")), [0, 1, 2]);
 }

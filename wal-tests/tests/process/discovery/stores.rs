@@ -97,7 +97,7 @@ impl Store {
         web::serve(self.port, self.tls.clone(), Arc::new(respond));
     }
 
-    /// Returns `-disco-mode` and `-disco-config` with the correct or a wrong secret.
+    /// Returns `--disco-mode` and `--disco-config` with the correct or a wrong secret.
     pub(crate) fn flags(&self, secret_is_right: bool) -> [String; 4] {
         let secret = if secret_is_right {
             SECRET

@@ -1,4 +1,4 @@
-//! No node serves the empty database while `-auto-restore` is pending.
+//! No node serves the empty database while `--auto-restore` is pending.
 
 use std::path::Path;
 
@@ -70,7 +70,7 @@ fn reads_are_rejected_until_the_restore_completes() {
     cluster.wait_log(0, "1 row in table c without a parent row");
 }
 
-/// Starts three voters, of which only `restorer` has `-auto-restore`.
+/// Starts three voters, of which only `restorer` has `--auto-restore`.
 fn start_with_one_restorer(restorer: usize, file: &Path) -> ProcessCluster {
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
     cluster
@@ -136,7 +136,7 @@ fn start_and_lose_the_restorer(file: &Path) -> ProcessCluster {
             .ok_or(result)
     });
     let status = Node::of(&cluster, leader).command(&["status"]);
-    assert_contains(&status.unwrap_err(), "a voter with -auto-restore");
+    assert_contains(&status.unwrap_err(), "a voter with --auto-restore");
     cluster
 }
 

@@ -1,4 +1,4 @@
-//! The forms of `-join`, and nodes that cannot join.
+//! The forms of `--join`, and nodes that cannot join.
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -64,7 +64,7 @@ fn unusable_url_ends_the_node_with_the_reason() {
     );
     for (target, reason) in [
         ("https://127.0.39.8", "https://127.0.39.8:443"),
-        (url.as_str(), "set -raft-adv-addr on both"),
+        (url.as_str(), "set --raft-adv-addr on both"),
     ] {
         set(&mut cluster, 1, "-join", target);
         cluster.start_node(1);

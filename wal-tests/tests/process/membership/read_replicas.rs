@@ -63,7 +63,7 @@ fn read_replica_can_be_promoted() {
     }
     let voters = ALL.map(|(name, _)| (name, "voter"));
     wait_roles(&mut cluster, &[0, 1, 2], &voters);
-    // The promoted node counts towards the quorum, even after a restart with `-raft-non-voter`.
+    // The promoted node counts towards the quorum, even after a restart with `--raft-non-voter`.
     cluster.kill(2);
     cluster.start_node(2);
     wait_roles(&mut cluster, &[0, 1, 2], &voters);

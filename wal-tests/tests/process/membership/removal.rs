@@ -1,4 +1,4 @@
-//! Member removal. A removed node reports its state, and rejoins only if restarted with `-join`.
+//! Member removal. A removed node reports its state, and rejoins only if restarted with `--join`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::membership::{
     add, members, name, raft_addr, remove, set, status, take, wait_roles, wait_size, write,
 };
 
-const REMOVED_MESSAGE: &str = "removed from the cluster; restart the node with -join";
+const REMOVED_MESSAGE: &str = "removed from the cluster; restart the node with --join";
 
 fn three() -> ProcessCluster {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
@@ -52,7 +52,7 @@ fn removed_node_rejoins_only_on_restart_with_join() {
     let mut cluster = three();
     write(&cluster, cluster.address(0), "CREATE TABLE t(v)");
     let join = raft_addr(&mut cluster, 0);
-    // Send the request to the node being removed. It has `-join`, but must not rejoin yet.
+    // Send the request to the node being removed. It has `--join`, but must not rejoin yet.
     assert_eq!(remove(&cluster, 2, "{\"id\":\"node3\"}").0, 200);
     wait_removed(&mut cluster, 2);
     let rest = [("node1", "voter"), ("node2", "voter")];
@@ -71,7 +71,7 @@ fn removed_node_rejoins_only_on_restart_with_join() {
     cluster.wait_ready(2);
     cluster.wait_log(
         2,
-        "this node was removed from the cluster; rejoining because -join is set",
+        "this node was removed from the cluster; rejoining because --join is set",
     );
     let all = [rest[0], rest[1], ("node3", "voter")];
     wait_roles(&mut cluster, &[0, 1, 2], &all);
@@ -148,7 +148,7 @@ fn nodes_remove_themselves_on_shutdown() {
             .log_text(rest[1])
             .contains("the last voter cannot be removed")
     );
-    // The removed nodes rejoin when they are restarted with `-join`.
+    // The removed nodes rejoin when they are restarted with `--join`.
     let last = raft_addr(&mut cluster, rest[1]);
     cluster.start_node(rest[1]);
     cluster.wait_ready(rest[1]);

@@ -1,4 +1,4 @@
-//! The first node, which has no `-join`, loses its data while its cluster keeps running.
+//! The first node, which has no `--join`, loses its data while its cluster keeps running.
 
 use std::fs;
 
@@ -38,7 +38,7 @@ fn assert_exits_until_it_joins(flags: &[&str]) {
         assert_eq!(cluster.wait_end(0).code(), Some(1));
         let log = cluster.log_text(0);
         let last = log.lines().last().unwrap();
-        assert!(last.contains("start the node with -join 127."), "{log}");
+        assert!(last.contains("start the node with --join 127."), "{log}");
         assert_eq!(log.matches("starting a new cluster").count(), 1, "{log}");
     }
     let peer = raft_addr(&mut cluster, 1);
@@ -96,7 +96,7 @@ fn old_peers_that_start_after_the_wiped_node_keep_running() {
     (1..3).for_each(|node| cluster.kill(node));
     cluster.start_node(0);
     cluster.wait_ready(0);
-    // Their `-join` names the first node.
+    // Their `--join` names the first node.
     (1..3).for_each(|node| cluster.start_node(node));
     for node in 1..3 {
         cluster.wait_log(node, "another cluster has the address of a member");
@@ -107,7 +107,7 @@ fn old_peers_that_start_after_the_wiped_node_keep_running() {
             &mut cluster,
             path,
             status,
-            "data directory aside and start it with -join",
+            "data directory aside and start it with --join",
         );
     }
     write(&cluster, cluster.address(1), "INSERT INTO t VALUES(2)");

@@ -81,7 +81,7 @@ fn conflict_in_one_database_changes_none() {
         program.run("PRAGMA journal_mode = WAL; CREATE TABLE local(x)");
         program.signal(Signal::KILL);
     }
-    assert_refused(&mut mount, "wallaby import -replace");
+    assert_refused(&mut mount, "wallaby import --replace");
     let tables = || query(&address, "a", "SELECT count(*) FROM sqlite_schema");
     assert_eq!(tables(), json!([[0]]));
     mount.run_script("mv mnt/default.db .").unwrap();
@@ -132,7 +132,7 @@ fn file_that_exceeds_the_cache_is_not_adopted() {
         .unwrap()
         .execute_batch("CREATE TABLE t AS SELECT zeroblob(13000000)")
         .unwrap();
-    assert_refused(&mut mount, "choose another -cache");
+    assert_refused(&mut mount, "choose another --cache");
 }
 
 #[test]

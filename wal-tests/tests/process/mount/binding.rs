@@ -13,7 +13,7 @@ use super::fixture::{COUNTER, Fixture, INCREMENT, SCHEMA, shell, shell_at};
 use crate::health::set_flag;
 
 const OTHER: &str = "belongs to a database";
-const EMPTY: &str = "pass -create";
+const EMPTY: &str = "pass --create";
 
 /// Asserts that the mount does not start, and runs the command that it has printed.
 #[track_caller]
@@ -28,7 +28,7 @@ pub(super) fn refuse_and_rebind(mount: &mut Mount, message: &str) {
     mount.run_script(&line).unwrap();
 }
 
-/// Replaces the arguments after `-cache DIR`. `MNT` stands for the mount's directory.
+/// Replaces the arguments after `--cache DIR`. `MNT` stands for the mount's directory.
 fn with<'a>(mount: &'a mut Mount, arguments: &str) -> &'a mut Mount {
     let point = mount.point().display().to_string();
     let words = arguments.split(' ').map(|word| word.replace("MNT", &point));
@@ -64,7 +64,7 @@ fn path_rejects_another_database_until_it_is_rebound() {
         create(address, name);
         execute(address, name, SCHEMA);
         increment(with(mount, &own), &[name]);
-        let advice = format!("Mount it with -database {name},");
+        let advice = format!("Mount it with --database {name},");
         assert_refused(with(mount, &format!("{path} -- true")), &advice);
         delete(address, name);
         create(address, name);
@@ -249,7 +249,7 @@ fn identity_outlasts_restores_and_recoveries() {
     assert!(restored.status.success(), "{restored:?}");
     let cluster = &mut fixture.cluster;
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);
-    // After a rebind the database is still claimed, so a new path needs no -create.
+    // After a rebind the database is still claimed, so a new path needs no --create.
     let [renamed, standby] = &mut [(); 2].map(|()| Mount::prepare(&hosts, &[], &[]));
     refuse_and_rebind(with(renamed, "MNT/other.db -- true"), "another file name");
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);

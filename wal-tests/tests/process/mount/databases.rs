@@ -95,7 +95,7 @@ fn token_reads_only_its_database_and_never_writes() {
         (&["-database", "a,c"][..], r#"database "c" not found"#),
         (&["-database=../a"], "invalid database name"),
         (&[&token, "-database", "a,b"], r#"database "b" not found"#),
-        (&[&token], "pass -database NAME"),
+        (&[&token], "pass --database NAME"),
     ] {
         assert_fails(spawn(&address, flags, &[]), message);
     }

@@ -86,7 +86,7 @@ fn cluster_without_logs_continues_from_its_newest_files() {
     }
     start(&mut cluster);
     expect_rows(&mut cluster, "default", &[1, 2, 3]);
-    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
     let output = command(&cluster, &["database", "recover", "-all", "-yes"]);
     assert_contains(&output, "only the lost logs");
     expect_rows(&mut cluster, "acme", &[1, 2, 3]);
@@ -117,7 +117,7 @@ fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
         fixture::flip_bit(segments.iter().max().unwrap(), 20);
     }
     start(&mut cluster);
-    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
     cluster.wait("the recovery", |it| {
         printed(&run(&[
             "database",
@@ -243,7 +243,7 @@ fn outdated_source_of_a_restore_does_not_replace_the_archive() {
         wipe_all(&mut cluster);
         set_flag(&mut cluster, 0, "-auto-restore", Some(source));
         cluster.start_node(0);
-        cluster.wait_problem(0, "auto_restore", &[&archive.url, "URL in -auto-restore"]);
+        cluster.wait_problem(0, "auto_restore", &[&archive.url, "URL in --auto-restore"]);
     }
     restart_with(&mut cluster, 0, "-auto-restore", Some(&archive.url));
     assert_eq!(fixture::rows(&mut cluster), [1, 2]);
@@ -541,7 +541,7 @@ fn nodes_must_agree_on_users_and_settings() {
     }
     wait_status(
         &mut cluster,
-        "node3 differs from the voters in -auth (the password of bob",
+        "node3 differs from the voters in --auth (the password of bob",
     );
     write(2, "bob", &hash("secret"));
     wait_status(&mut cluster, "Redundant: yes");
@@ -557,7 +557,7 @@ fn nodes_must_agree_on_users_and_settings() {
     assert_refuses_to_start(&mut cluster, 2, "the cluster requires a login");
     set_flag(&mut cluster, 2, "-auth", Some("off"));
     cluster.start_node(2);
-    cluster.wait_problem(0, "flags", &["node3 has no -auth"]);
+    cluster.wait_problem(0, "flags", &["node3 has no --auth"]);
 }
 
 #[test]
@@ -713,7 +713,7 @@ fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY]);
     go_back_in_time(&mut cluster, &[1, 2], false);
     let printed = remedy(&mut cluster, "No majority");
-    assert_eq!(printed, "wallaby database recover -all");
+    assert_eq!(printed, "wallaby database recover --all");
     command(&cluster, &["database", "recover", "-all", "-yes"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
 }
@@ -810,7 +810,7 @@ fn one_of_several_databases_is_overwritten_only_if_it_is_named() {
     }
     let script = format!(".restore {file}");
     let output = run(&["shell", "-host", cluster.address(0), &script]);
-    assert_contains(&printed(&output).unwrap_err(), "wallaby restore -yes");
+    assert_contains(&printed(&output).unwrap_err(), "wallaby restore --yes");
     expect_rows(&mut cluster, "default", &[2]);
     command(&cluster, &["import", "-replace", "-database=default", file]);
     expect_rows(&mut cluster, "default", &[1]);

@@ -1,4 +1,4 @@
-//! `-cluster-name` keeps a copy of production away from production's archive.
+//! `--cluster-name` keeps a copy of production away from production's archive.
 
 use wal_tests::cluster::{Formation, ProcessCluster};
 

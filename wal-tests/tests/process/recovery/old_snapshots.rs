@@ -130,7 +130,7 @@ fn recover(cluster: &mut ProcessCluster) {
     kill_all(cluster);
     fixture::write_peers_file(cluster);
     cluster.start_node(0);
-    cluster.wait_problem(0, "available", &["acme", "recover -all"]);
+    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
     command(cluster, &["database", "recover", "-all", "-yes"]);
     command(cluster, &["status", "-wait-seconds=60"]);
 }

@@ -121,7 +121,7 @@ fn newer_archive_prevails_once_it_can_be_read() {
     for part in [
         "node1 ends with",
         "cannot be read",
-        "_catalog -from survivor",
+        "_catalog --from survivor",
     ] {
         assert_contains(&error, part);
     }

@@ -274,7 +274,7 @@ fn abandoned_auto_restore_does_not_change_default_timeline() {
         .json(empty.address(0), "/status?key=wallaby.cluster_id")
         .unwrap();
     let id = ClusterId(u128::from_str_radix(id.as_str().unwrap(), 16).unwrap());
-    // What -auto-restore leaves behind if the node is killed before the load commits.
+    // What --auto-restore leaves behind if the node is killed before the load commits.
     Tag::create(
         &Store::open(&archive.url).unwrap(),
         100,

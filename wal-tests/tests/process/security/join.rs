@@ -37,7 +37,7 @@ fn joining_requires_join_permission() {
     cluster.wait_log(1, joiner_message);
     for log in [cluster.log_text(0), cluster.log_text(1)] {
         let advice = "not authorized: joining this cluster requires a user with the permission \
-                      join; start the node with -join-as USER";
+                      join; start the node with --join-as USER";
         assert!(log.contains(advice), "{log}");
     }
     cluster.stop(1);
@@ -70,7 +70,7 @@ fn join_read_only_admits_only_non_voters() {
         cluster.wait_log(
             node,
             "user \\\"reader\\\" has the permission join-read-only, which allows only \
-             non-voters to join; start the node with -raft-non-voter, or as a user with the \
+             non-voters to join; start the node with --raft-non-voter, or as a user with the \
              permission join",
         );
     }

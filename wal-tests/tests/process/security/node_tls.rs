@@ -152,7 +152,7 @@ fn peer_rejection_is_logged_once_on_both_sides() {
     cluster.assert_healthy_logs();
 }
 
-/// Bootstraps a separate single-node cluster, then restarts that node with `-join`.
+/// Bootstraps a separate single-node cluster, then restarts that node with `--join`.
 fn bootstrap_other_cluster(cluster: &mut ProcessCluster, node: usize) {
     let join = cluster.arguments(node).clone();
     let at = join.iter().position(|word| word == "-join").unwrap();
@@ -207,7 +207,7 @@ fn public_raft_address_requires_tls_or_opt_out() {
         assert!(error.contains(way), "{error}");
     }
     assert!(!data.exists());
-    // `-insecure-cluster` allows listening on all interfaces.
+    // `--insecure-cluster` allows listening on all interfaces.
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-insecure-cluster"]);
     let addr = raft_addr(&mut cluster, 0);
     let port = addr.rsplit_once(':').unwrap().1;

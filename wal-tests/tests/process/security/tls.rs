@@ -99,7 +99,7 @@ fn expiry_shows_in_the_log_and_the_metrics() {
     );
     let error = process::run(&["status", "-host", &url, "-ca-cert", ca]).stderr;
     let error = String::from_utf8(error).unwrap();
-    assert!(error.contains("renew the node's -http-cert"), "{error}");
+    assert!(error.contains("renew the node's --http-cert"), "{error}");
     files.put(&authority.issue("server"));
     cluster.wait_log(0, r#"health check recovered check="http_certificate""#);
     wait_ready(&mut cluster, 0, &client);
@@ -315,7 +315,7 @@ fn invalid_http_tls_files_prevent_startup() {
         (
             cert,
             other.to_str().unwrap(),
-            "-http-cert and -http-key cannot be used",
+            "-http-cert and --http-key cannot be used",
         ),
     ] {
         let flags = [

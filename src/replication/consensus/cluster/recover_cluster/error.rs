@@ -18,28 +18,28 @@ pub(super) enum RecoveryError {
     NotListed(String),
     #[error(
         "this node is listed with the address {listed}, but the node is started with \
-         {advertised} (-raft-adv-addr or -raft-addr); the addresses must match"
+         {advertised} (--raft-adv-addr or --raft-addr); the addresses must match"
     )]
     AddressMismatch { listed: String, advertised: String },
     #[error(
-        "this node has no data to recover from; remove the file, and start the node with -join \
+        "this node has no data to recover from; remove the file, and start the node with --join \
          once the other nodes are running"
     )]
     NoData,
     #[error(
         "this node was never a member of its cluster; remove the file, and start the node with \
-         -join once the other nodes are running"
+         --join once the other nodes are running"
     )]
     NeverMember,
     #[error(
         "the name {0:?} is ambiguous because one node was replacing another; remove it from the \
-         file, and start that node with -join and an empty data directory once the other nodes \
+         file, and start that node with --join and an empty data directory once the other nodes \
          are running"
     )]
     AmbiguousName(String),
     #[error(
         "node {0:?} is not a known member; remove it from the file, and start that node with \
-         -join once the other nodes are running"
+         --join once the other nodes are running"
     )]
     UnknownNode(String),
     #[error(
@@ -51,7 +51,7 @@ pub(super) enum RecoveryError {
     /// on a normal start. The field describes the corruption.
     #[error(
         "{0}; if another surviving node has intact data, remove this node from the file on all \
-         nodes, and start it with -join and an empty data directory once they are running; if \
+         nodes, and start it with --join and an empty data directory once they are running; if \
          this is the only copy, preserve the data directory and restore the latest backup: start \
          the node with an empty data directory, and POST the backup to /db/load"
     )]

@@ -349,7 +349,7 @@ fn expiry(open: &UnlockedTransaction, replica: &Replica) -> Option<&'static str>
         return Some("the database was recovered");
     }
     let is_old = open.handle.age() > replica.env.options.transactions.age_max;
-    (open.is_concurrent && is_old).then_some("it was open for too long (-transaction-timeout)")
+    (open.is_concurrent && is_old).then_some("it was open for too long (--transaction-timeout)")
 }
 
 /// Counts a conflict of `step`, and returns its error.

@@ -50,7 +50,7 @@ export async function show() {
   const { timelines, now } = response;
   if (!timelines) {
     state(["This node has no archive, so no earlier state can be restored. Start every node with ",
-      element("code", "-archive URL"), "; see the ", link("guide", "manual/archive"), "."]);
+      element("code", "--archive URL"), "; see the ", link("guide", "manual/archive"), "."]);
   } else if (!timelines.some((it) => it.restorable.length || it.defects.length)) {
     state([`The archive has no state of ${SOURCE}. If that lasts, see the health checks in the `,
       link("overview", "#overview"), "."], "warning");
@@ -193,7 +193,7 @@ async function replace(point, when) {
     const { undo } = JSON.parse(await post(`${API}/${SOURCE}/restore`, JSON.stringify(point)));
     const button = element("button", "Undo");
     Object.assign(button, { type: "button", onclick: () => replace(undo, "before that restore") });
-    const command = `wallaby database restore ${SOURCE} -position ${undo.position}`;
+    const command = `wallaby database restore ${SOURCE} --position ${undo.position}`;
     say([`${SOURCE} now has the state ${when}. `, button, " To undo this later, run ",
       element("code", command)], "good");
     show();

@@ -45,7 +45,7 @@ pub(crate) struct Databases {
     /// Duration of the idle period and of the writes, in seconds.
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// The nodes' -memory-limit.
+    /// The nodes' --memory-limit.
     #[arg(long, default_value = "12GiB")]
     memory_limit: String,
 }

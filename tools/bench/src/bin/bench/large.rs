@@ -27,7 +27,7 @@ pub(crate) struct Large {
     /// The size of the database in MiB.
     #[arg(long, default_value_t = 10 << 10)]
     mib: u64,
-    /// The nodes' -memory-limit.
+    /// The nodes' --memory-limit.
     #[arg(long, default_value = "1GiB")]
     memory_limit: String,
 }

@@ -35,7 +35,7 @@ pub(crate) struct Zones {
     #[arg(long, conflicts_with_all = ["workloads", "clients"])]
     pipeline: bool,
     /// Instead of comparing systems, run each row once on a named database of a new cluster with
-    /// this -memory-limit, and compare the last fifth of the run with the first.
+    /// this --memory-limit, and compare the last fifth of the run with the first.
     #[arg(long, value_name = "MEMORY", conflicts_with_all = ["baseline", "pipeline", "rounds"])]
     sustained: Option<String>,
     /// The workloads, separated by commas.

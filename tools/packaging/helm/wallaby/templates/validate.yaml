@@ -94,7 +94,7 @@
 {{- range $role := list "voters" "readReplicas" }}
 {{- range $flag := (get $.Values $role).extraArgs }}
 {{- if not (hasPrefix "-" $flag) }}
-{{- fail (printf "%s.extraArgs: %q is not a flag; write each as -name=value" $role $flag) }}
+{{- fail (printf "%s.extraArgs: %q is not a flag; write each as --name=value" $role $flag) }}
 {{- end }}
 {{- range $names, $remedy := $managed }}
 {{- if regexMatch (printf "^--?(%s)(=|$)" $names) $flag }}
