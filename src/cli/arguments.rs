@@ -133,7 +133,8 @@ pub(crate) fn without_json(arguments: &[OsString]) -> Vec<OsString> {
     others.cloned().collect()
 }
 
-/// Moves a leading `--json` behind the command, which would otherwise be taken for a data directory.
+/// Moves a leading `--json` behind the command, which would otherwise be taken for a data
+/// directory.
 pub(crate) fn put_command_first(arguments: &mut [OsString], program: &clap::Command) {
     let first = arguments.iter().position(|each| json_value(each).is_none());
     let Some(first) = first else { return };

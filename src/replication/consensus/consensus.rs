@@ -130,8 +130,10 @@ impl Consensus {
         self.endpoint.cluster_version()
     }
 
-    /// Adopts a version that the default database has committed, unless this node has it. The
-    /// identity file comes first, so that no older release can meet a new format.
+    /// Adopts a cluster version that the default database has committed, if it is newer.
+    ///
+    /// The identity file is saved before the version takes effect. Older releases reject that file,
+    /// so they can never open a data directory that contains a newer format.
     pub async fn adopt_cluster_version(&self, version: ClusterVersion) -> Result<(), Error> {
         if self.cluster_version() < version {
             let membership = Arc::clone(&self.membership);
@@ -160,7 +162,7 @@ impl Consensus {
         self.election_timeout
     }
 
-    /// Whether the heartbeats of the host stand for those of this group.
+    /// Whether this group relies on the host's shared heartbeats instead of sending its own.
     pub(crate) const fn shares_heartbeats(&self) -> bool {
         self.shares_heartbeats
     }
@@ -187,7 +189,11 @@ impl Consensus {
         })
     }
 
-    /// Lets Raft know of the lease that the host's heartbeats have kept. This sends nothing.
+    /// Renews openraft's own leader lease, without which it rejects proposals.
+    ///
+    /// openraft does not see the host's shared heartbeats, so its lease expires in an idle named
+    /// group. This triggers a round of heartbeats, which are answered locally for each peer that
+    /// has recently responded to the host; see `Quorum::answers_locally`.
     pub async fn renew_lease(&self) {
         if !self.shares_heartbeats || !crate::raft::needs_renewal(&self.raft) {
             return;
@@ -286,8 +292,11 @@ impl Consensus {
         followed.is_some_and(|followed| followed.elapsed() < lease)
     }
 
-    /// If this node proposed its last applied entry, the time since a quorum last followed it. Its
-    /// database has every write that was acknowledged until then.
+    /// Returns the time since a quorum last acknowledged this node as the leader, or `None` if
+    /// another node proposed the last applied entry.
+    ///
+    /// The local database has every write that was acknowledged until then, so the result bounds
+    /// its staleness.
     pub fn since_leading(&self) -> Option<Duration> {
         let applied = self.applied_state.positions().applied?;
         let leader = log_id_of(applied).leader_id;
@@ -429,8 +438,11 @@ impl Consensus {
         self.known_leader(&metrics).filter(is_next)
     }
 
-    /// The node to which requests are sent. Raft cannot follow a new leader before it has saved the
-    /// vote, so meanwhile the node goes by the messages that arrive.
+    /// Returns the Raft ID of the leader to which requests are routed.
+    ///
+    /// Raft reports a new leader only after it has saved that leader's vote. If this node's disk is
+    /// slow or stalled, or the node has resigned, the sender of the latest leader message is
+    /// therefore returned instead, provided that its vote is newer than Raft's.
     pub fn known_leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
         let disk = &self.health.disk;
         let voted = metrics.vote.leader_id;

@@ -63,7 +63,7 @@ pub struct RaftGroup {
     pub awaited: AwaitedIndex,
     /// Raft, and the view of the leader and the members.
     pub consensus: Arc<Consensus>,
-    /// Protects the replica from voters that have gone back in time.
+    /// Protects the replica's commits from voters that were started from old copies of their data.
     pub rollback_guard: Arc<RollbackGuard>,
     /// Stands for election.
     pub elections: Arc<Elections>,
@@ -164,7 +164,7 @@ impl RaftGroup {
         })
     }
 
-    /// The write path's way to this group.
+    /// Returns the interface through which the write path checks leadership and proposes entries.
     pub fn leadership(&self, env: &Environment, store: &Store) -> Arc<dyn Leadership> {
         Arc::new(GroupLeadership {
             consensus: Arc::clone(&self.consensus),
@@ -208,7 +208,8 @@ impl RaftGroup {
         tasks.spawn("stop Raft", stop_raft_on_failure(raft(), health()));
     }
 
-    /// Lets the heartbeats of the host stand for those of this group, until the replica closes.
+    /// Registers this replica with the host's shared heartbeats, which replace the group's own,
+    /// until the replica closes.
     pub fn share_heartbeats(
         &self,
         env: &Environment,

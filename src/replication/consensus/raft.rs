@@ -24,13 +24,14 @@ pub fn leader_addr(raft: &Raft) -> Option<String> {
         .map(|node| node.raft_addr.clone())
 }
 
-/// Has a leader send heartbeats, unless Raft's own lease has half of its time left. Raft rejects
-/// proposals without that lease, which expires in a group that shares its host's heartbeats.
+/// Renews openraft's leader lease with a round of heartbeats, unless at least half of the lease is
+/// left. openraft rejects proposals without that lease, and does not see the host's shared
+/// heartbeats, so the lease expires in an idle named group.
 pub(crate) async fn renew_lease(raft: &Raft) {
     let lease = Duration::from_millis(raft.config().election_timeout_max);
     if needs_renewal(raft) {
         let renewal = raft.get_read_linearizer(LinearizerOption::new(Some(lease / 2), true));
-        // After a failure, Raft's rejection of the proposal gives the reason.
+        // Ignore a failure. Raft then rejects the caller's proposal, with an error that says why.
         drop(tokio::time::timeout(lease, renewal).await);
     }
 }

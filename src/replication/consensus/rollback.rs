@@ -1,4 +1,4 @@
-//! Protects the commits of one replica from a majority whose volumes have gone back in time.
+//! Protects the commits of one replica from a majority that was started from old volumes.
 //!
 //! Raft assumes that no voter forgets an entry. Voters that start from old snapshots could elect
 //! one of their own, which would then overwrite the only current replica. Two rules prevent that:
@@ -47,7 +47,8 @@ use wallaby_store::settings::SettingsStore;
 use wallaby_transport::{Endpoint, Peer, PeerReplica, ProtocolVersion};
 use wallaby_wal::{ClusterVersion, DeltaHeader};
 
-/// Asks a voter for the last entry of its log. A voter that cannot stand for election has none.
+/// Asks a voter for the last entry of its log. The response is `None` if the voter cannot stand for
+/// election, so that other voters do not wait for it.
 #[derive(Deserialize, Serialize)]
 pub struct LogEndRequest;
 request!(LogEnd, Control, LogEndRequest => Option<WireLogId>);
@@ -56,15 +57,18 @@ request!(LogEnd, Control, LogEndRequest => Option<WireLogId>);
 #[derive(Deserialize, Serialize)]
 pub struct HasCommitRequest {
     commit: Commit,
-    /// The last applied entry. Two histories cannot be joined even if only their leaders differ.
+    /// The sender's last applied entry, which the leader must have too. Raft cannot reconcile logs
+    /// whose applied entries differ, even if they differ only in the leader that wrote them.
     applied: WireLogId,
     leader: WireVote,
-    /// Whether the sender has seen a later term, in which the commit may have been decided.
+    /// Whether the sender has seen a later term than the leader's. The commit may be from that
+    /// term, so the leader must confirm its leadership before it responds.
     may_be_deposed: bool,
 }
 request!(HasCommit, Control, HasCommitRequest => Option<bool>);
 
-/// A leader that has gone back in time can repeat its term, so an ID alone identifies no commit.
+/// Identifies a commit by its log ID, database hash and time. The log ID alone is not enough: a
+/// leader that was started from an old copy can win the same term again, and reuse log IDs.
 #[derive(Clone, Copy, Deserialize, Serialize)]
 struct Commit {
     id: WireLogId,
@@ -75,13 +79,15 @@ struct Commit {
 }
 
 impl Commit {
-    /// Another hash at the same time is a corrupt copy of the commit, which `HashChain` handles.
+    /// Whether the given commit is this one. The log IDs must match, and so must the hash or the
+    /// time. The same time with another hash indicates a corrupt copy of this commit rather than a
+    /// different history, and `HashChain` handles that case.
     fn is(self, id: LogId, hash: u128, time_us: u64) -> bool {
         LogId::from(self.id) == id && (self.hash == hash || self.time_us == time_us)
     }
 }
 
-/// Applies both rules to one replica, and answers for it.
+/// Applies the module's two rules to one replica, and serves the same checks for its peers.
 pub struct RollbackGuard {
     consensus: Arc<Consensus>,
     endpoint: Endpoint,
@@ -150,7 +156,8 @@ impl RollbackGuard {
         let peers = voters
             .iter()
             .map(|voter| self.peer(voter.raft_id, &voter.raft_addr));
-        // A node that is down must not delay the waking of every named database.
+        // A named group skips the voters that are not connected. Otherwise one node that is down
+        // would delay the first election of every named database that wakes.
         let peers = peers
             .filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats())
             .filter(|peer| can_answer(peer.version()));
@@ -164,8 +171,11 @@ impl RollbackGuard {
         !join_all(may_be_longer).await.contains(&true)
     }
 
-    /// Whether a message of `leader` must wait for [`Self::compare_with`]. A new stream in a known
-    /// term may come from a leader that has gone back in time, and has won that term again.
+    /// Whether a message from `leader` must wait for [`Self::compare_with`].
+    ///
+    /// That is so while `is_compared` is unset. It is also so for a new stream whose leader is no
+    /// newer than that of the last local commit: the leader may have been started from an old copy,
+    /// and have won the same term again.
     pub(crate) fn must_compare(&self, leader: Vote, opens_stream: bool) -> bool {
         let has_led_before = || {
             let commit = self.applied_state.positions().data;
@@ -174,7 +184,8 @@ impl RollbackGuard {
         !self.is_compared.load(Ordering::Relaxed) || (opens_stream && has_led_before())
     }
 
-    /// Asks `leader` for this replica's last commit, and returns whether it may be followed.
+    /// Asks `leader` whether it has this replica's last commit, and returns whether the replica may
+    /// follow it.
     pub(crate) async fn compare_with(&self, sender: &PeerReplica, leader: Vote) -> bool {
         // The vote is read last, so that it is no older than the term that decided the commit.
         let commit = self
@@ -326,7 +337,8 @@ impl RollbackGuard {
         })
     }
 
-    /// A recovery changes the cluster's ID, and so ends the finding.
+    /// The name of the file that records a divergence. It includes the cluster ID, so the record no
+    /// longer applies after a `peers.json` recovery, which changes that ID.
     fn marker_name(&self) -> String {
         let cluster = self.consensus.cluster_id();
         format!("diverged-{:032x}", cluster.map_or(0, |cluster| cluster.0))
@@ -369,9 +381,11 @@ const CAUSE: &str = "The node and its leader have different histories, so the no
 const REMEDY: &str = "Wipe no node. Stop all, and move the data directories that came from old \
     copies aside; they have the writes since the mistake. Then recover from the other nodes, as \
     `wallaby help recovery` says under \"Nodes were started from old copies\".";
-/// The voter with the longer log may be unable to win, for example in a partial partition.
+/// The longest time for which a voter defers to one with a longer log. The wait is limited because
+/// that voter may be unable to win, for example in a partial partition.
 const LONGER_LOG_WAIT: Duration = Duration::from_secs(3);
-/// The nodes of a group that wakes begin to open their replicas at almost the same time.
+/// How long a voter that does not respond is assumed to have a longer log. This can be short,
+/// because the nodes of a group that wakes begin to open their replicas at almost the same time.
 const OPENING_WAIT: Duration = Duration::from_millis(250);
 const FAILURES_REPORTED: u32 = 20;
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);

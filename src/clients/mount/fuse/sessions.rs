@@ -48,7 +48,8 @@ impl Sessions {
             Layout::InPlace(files) => {
                 for (file, database) in files.iter().zip(databases) {
                     let access = Access::of(file.path(), allows_others)?;
-                    // The main file comes last and goes first, so that it never lacks the others.
+                    // Mount the main file last. `drop` unmounts in reverse order, so a program
+                    // never sees the mounted main file without its mounted `-wal` and `-shm` files.
                     for kind in FileKind::ALL.into_iter().rev() {
                         let path = file.path_of(kind);
                         let entry = Entry {
@@ -107,9 +108,12 @@ impl Sessions {
         })
     }
 
-    /// A session outlives a lazy unmount, and the renaming or deletion of its mount point in
-    /// another mount namespace. Only the path shows those. The paths are also watched as they were
-    /// `given`, because a program can replace a link in them.
+    /// Starts a thread that reports when a path no longer leads to its mount.
+    ///
+    /// A FUSE session keeps running after a lazy unmount, and after its mount point is renamed or
+    /// deleted in another mount namespace. The thread detects these cases by checking the device of
+    /// each path. It also checks the paths as the user has `given` them, because a program can
+    /// replace a symbolic link in them.
     fn watch<'a>(&'a self, given: impl Iterator<Item = &'a PathBuf>) -> Result<(), MountError> {
         let paths = self.mounted.iter().map(|(path, _)| path).chain(given);
         let paths =

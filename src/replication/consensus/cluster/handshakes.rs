@@ -21,7 +21,9 @@ pub(crate) async fn monitor(consensus: Arc<Consensus>, health: Arc<Health>) {
     loop {
         let members = consensus.known_members();
         let problems = join_all(members.iter().map(|member| test(&consensus, member))).await;
-        // An expired watchdog adds to the check, whose problem the expiry dates set.
+        // A watchdog with a zero timeout reports its problem for as long as it is kept. Setting the
+        // check directly would overwrite the result of the certificate expiry test, which reports
+        // under the same check.
         let report = |problem| {
             health
                 .reported

@@ -437,7 +437,8 @@ impl Joiner {
             return;
         };
         let what = match known.role {
-            // A node that joins again can still have the membership that removed it.
+            // A node that rejoins may still hold the membership entry that marked it as leaving.
+            // That entry says nothing about its new role.
             Role::Leaving => return,
             Role::Replica => {
                 "this node is a non-voter although --raft-non-voter is not set; to change its \

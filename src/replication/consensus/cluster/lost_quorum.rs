@@ -1,7 +1,8 @@
 //! Recognizes that too many voters have lost their data for a leader ever to be elected.
 //!
-//! A wiped node keeps its name, but has a new Raft ID. The members notice it when it asks to join,
-//! or responds at the old address. The wiped node knows no members, so it repeats their verdict.
+//! A wiped node keeps its name, but has a new Raft ID. The members notice this when the node asks
+//! to join, or responds at its old address. The wiped node has no membership from which to count
+//! the voters, so it reports the problem that a member has reported.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use wallaby_runtime::peers::call::call;
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::{Endpoint, Peer, TransportError};
 
-/// Records that a node runs under this name, and so that any other member of that name is wiped.
+/// Records that the node `raft_id` is running under `name`. Any unreachable member with the same
+/// name and a different Raft ID is marked as wiped.
 pub fn note_node(consensus: &Consensus, progress: &MembersProgress, raft_id: u64, name: &str) {
     for member in consensus.known_members() {
         if member.name == name && member.raft_id != raft_id {
@@ -26,7 +28,8 @@ pub fn note_node(consensus: &Consensus, progress: &MembersProgress, raft_id: u64
     }
 }
 
-/// Looks for wiped members in the results of the polls, and reports the verdict. Never returns.
+/// Periodically looks for wiped members among those that reject this node's polls, and reports a
+/// lost quorum under `Check::Leader`. Never returns.
 pub(crate) async fn watch(
     consensus: Arc<Consensus>,
     progress: Arc<MembersProgress>,
@@ -49,7 +52,9 @@ async fn check(
     if members.is_empty() && problem(consensus, progress).is_none() {
         return;
     }
-    // A rejection alone proves nothing, because intact members may have exchanged addresses.
+    // A rejected connection does not prove that the member was wiped, because intact members may
+    // have exchanged addresses. `identify` therefore asks the node at that address for its name and
+    // Raft ID.
     let suspects = members.iter().filter(|member| {
         let peer = progress.health(member.raft_id);
         !peer.is_wiped
@@ -80,7 +85,8 @@ async fn identify(consensus: &Consensus, progress: &MembersProgress, peer: Peer)
     }
 }
 
-/// The problem of a member without a leader, if the voters that may have data are no majority.
+/// Returns the problem to report if there is no leader and at least half of the voters have lost
+/// their data, so that no leader can be elected.
 pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Problem> {
     let members = consensus.known_members();
     if members.is_empty() {
@@ -113,7 +119,8 @@ pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Prob
     ))
 }
 
-/// Repeats the verdict of a peer that has no leader, if this node cannot form its own.
+/// Copies the `Check::Leader` problem from the health report of `peer`. Does so only if this node
+/// knows no members, and therefore cannot count the wiped voters itself.
 pub(crate) async fn ask(consensus: &Consensus, health: &Health, peer: &Peer) {
     if consensus.known_members().is_empty()
         && let Ok((_, report)) = call(peer, &ProgressRequest { purge_bytes: None }, TIMEOUT).await

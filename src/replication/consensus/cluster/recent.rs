@@ -92,5 +92,5 @@ pub async fn ask_others<C: Call + Sync>(
 }
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Bounds the requests that a flood of events causes.
+/// The pause after each send, which limits the request rate during a burst of events.
 const PUBLISH_PAUSE: Duration = Duration::from_millis(100);

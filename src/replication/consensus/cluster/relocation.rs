@@ -1,4 +1,4 @@
-//! Tells a member that has moved to a new address from a copy of its data directory.
+//! Distinguishes a member that has moved to a new address from a copy of its data directory.
 //!
 //! A copy has the member's Raft id, but not the votes and entries that the member has stored since.
 //! If the copy voted, it could elect a leader that lacks acknowledged writes. A node whose address
@@ -44,7 +44,8 @@ pub async fn check_original_stopped(
     if has_moved || (is_copy && node.raft_addr != advertised) {
         let original = endpoint.peer(&recorded, Some(raft_id));
         if original.connect().await.is_ok() {
-            // If the original uses this very directory, the lock's error names its process.
+            // The running node may be using this same directory rather than a copy. Acquiring the
+            // lock then fails with a more useful error, which names that process.
             drop(StartLock::acquire(dir, Duration::ZERO)?);
             return Err(Error::Configuration(duplicate_message(options, &recorded)));
         }

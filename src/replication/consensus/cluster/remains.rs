@@ -26,15 +26,16 @@ use wallaby_store::recovery::rebuild;
 use wallaby_transport::Endpoint;
 use wallaby_wal::DeltaHeader;
 
-/// Asks a node for its [`Remains`]. It has none while it knows a leader, or still reads its files.
+/// Asks a node for its [`Remains`]. The response is `None` while the node knows a leader, and until
+/// it has finished reading its own files.
 #[derive(Deserialize, Serialize)]
 pub struct RemainsRequest;
 wallaby_runtime::request!(Remains, Data, RemainsRequest => Option<Remains>);
 
-/// How far a log or a verified database file reaches.
+/// The position and database hash at which a log or a verified database file ends.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Reach {
-    /// For a file, this is a lower bound.
+    /// The log index of that position. For a database file, this is only a lower bound.
     index: u64,
     hash: Option<u128>,
     earlier_hashes: Vec<u128>,
@@ -68,8 +69,10 @@ impl Reach {
         (self.hash.is_some() && self.hash == other.hash) || self.exceeds(other)
     }
 
-    /// Whether this copy has commits that `other` lacks. Having passed through its state proves
-    /// that, whatever the indexes say.
+    /// Whether this copy has commits that `other` lacks.
+    ///
+    /// A copy is newer if the current hash of the other copy is among its earlier hashes. That test
+    /// takes precedence over the indexes, because the index of a file is only a lower bound.
     #[must_use]
     pub fn exceeds(&self, other: &Self) -> bool {
         let has_passed = |newer: &Self, older: &Self| {
@@ -81,7 +84,7 @@ impl Reach {
     }
 }
 
-/// What is left on one node.
+/// The copy of the default database that survives on one node, as a log or a database file.
 #[derive(Clone, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct Remains {
     has_log: bool,
@@ -141,7 +144,8 @@ impl Survey {
         } else {
             "Start the missing nodes, and wait until every copy is known. If they are lost, stop"
         };
-        // The nodes with a log come first, and so win among equals.
+        // In reverse order, the nodes with a log come first. `reduce` keeps the first of equally
+        // recent copies, so a node with a log is preferred to one with only a database file.
         let intact = found
             .all
             .iter()
@@ -251,6 +255,7 @@ fn read_file(dir: &Path) -> Option<Reach> {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// An ordinary rebuild finds its leader sooner, and so does not read the old database again.
+/// The number of consecutive checks without a leader before the survey starts. A node in an
+/// ordinary rebuild finds its leader sooner, and so avoids reading its old database file.
 const LEADERLESS_ROUNDS_MIN: u64 = 3;
 const SEARCHED_ENTRIES_MAX: usize = 16;

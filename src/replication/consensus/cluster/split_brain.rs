@@ -86,7 +86,8 @@ pub(crate) fn check(
         health.mark_removed(reason);
     }
     health.reported.set(Check::SplitBrain, problem);
-    // An earlier start has adopted the dialer's cluster id, and the flags are still the same.
+    // This node has no members, yet has the dialer's cluster id: an earlier start adopted that id
+    // and exited. The flags still name no node to join, so fail with the same error.
     if let Some(dial) = dial.filter(|_| foreign.is_none() && members.is_empty())
         && membership.search.is_alone(&membership.member.raft_addr)
     {
@@ -114,12 +115,16 @@ const RECOVERY_REMEDY: &str = "This cluster was recovered from that one with pee
 const REMEDY: &str = "If this node only reuses the address of a former member, its data is intact: \
     remove that member from the other cluster, or stop that cluster, and restart this node. Only \
     if this node should be that member, move its data directory aside and start it with --join.";
-/// A leader dials an unreachable member four times a second. Every first start takes this long.
+/// How long a node listens for old peers before it bootstraps. A leader dials an unreachable member
+/// four times a second. The wait is short because it delays every first start.
 const WAIT_BEFORE_BOOTSTRAP: Duration = Duration::from_secs(1);
-/// A restored copy looks like production, so this also covers the followers' progress polls.
+/// The wait if the new cluster would start from a restored database. Such a cluster is easily
+/// mistaken for the real one, so the wait is long enough for the followers' progress polls too.
 const WAIT_BEFORE_RESTORE: Duration = Duration::from_secs(3);
-/// A follower's next poll, and the poll that was in progress.
+/// The wait in addition to an election timeout if peers still have connections to the previous
+/// process. It allows for a follower's poll that was in progress, and for its next poll.
 const WAIT_AFTER_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Every voter polls every member at least twice in this time.
+/// How long a misdirected dial counts as evidence of another cluster. Every voter polls every
+/// member at least twice in this time, so the evidence stays current while that cluster runs.
 const DIAL_TTL: Duration = Duration::from_secs(10);

@@ -56,7 +56,8 @@ impl DiskMonitor {
     pub(crate) async fn run(self: Arc<Self>) {
         while self.health.failure().is_none() {
             if self.consensus.raft().is_leader() {
-                // No former leader will resend the entries that did not fit.
+                // Clear any shortage that this node reported for entries that it rejected as a
+                // follower. Now that it leads, those entries will never be sent again.
                 self.disk_space.set_blocked(BlockedOperation::Append, None);
             }
             if self.disk_space.poll_with(&self.log).await {
@@ -124,7 +125,8 @@ impl DiskMonitor {
     }
 }
 
-/// More than a node writes between two of the slower polls.
+/// With more free space than this, the disk may be polled at a slower rate. A node writes less than
+/// this between two such polls.
 const AMPLE_BYTES: u64 = 2 << 30;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(2);

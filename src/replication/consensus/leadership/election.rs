@@ -9,9 +9,10 @@
 //! * Once the voter has saved a vote, for any candidate, it gives that election time to finish.
 //! * That time doubles with each term that commits nothing, because other disks may be slower.
 //!
-//! A named group has no timer while it has a leader: its host's heartbeats wake it. When a host
-//! fails, hundreds lose their leader at once, so they take turns. Those with a waiting client have
-//! a queue of their own.
+//! While a named group has a leader, its election task runs no timer. The host's heartbeat loop
+//! wakes the task when it needs one. When a host fails, hundreds of groups lose their leader at
+//! once, so a semaphore limits how many campaign at a time. Groups with a waiting client use a
+//! separate semaphore, so that they do not queue behind idle groups.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,14 +37,16 @@ use wallaby_store::open::Store;
 /// The election in which this node has last voted.
 struct Election {
     vote: Option<Vote>,
-    /// Until when the election is left undisturbed.
+    /// This node starts no new election before this time, so that the current one can finish.
     deadline: Instant,
-    /// The time for the election that the failures before it suggest.
+    /// The minimum time allowed for the election. It doubles with each new term, and is reset when
+    /// a term commits an entry.
     backoff: Duration,
 }
 
 impl Election {
-    /// Follows the local vote, and returns the time that its election has left.
+    /// Extends the deadline if the local vote has changed, and returns the time until the deadline.
+    /// Returns zero once the elected leader has committed an entry.
     async fn time_left(&mut self, elections: &Elections) -> Duration {
         let lease = elections.consensus.election_timeout();
         let term = |vote: Option<Vote>| vote.map(|vote| vote.leader_id.term);
@@ -98,7 +101,8 @@ impl Elections {
         rollback_guard: &Arc<RollbackGuard>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            // A replica that has just opened first gives an existing leader a lease to reach it.
+            // A replica that has just opened waits for one election timeout, so that an existing
+            // leader has time to contact it.
             stands_from: watch::Sender::new(Some(Instant::now() + consensus.election_timeout())),
             consensus: Arc::clone(consensus),
             rollback_guard: Arc::clone(rollback_guard),
@@ -143,7 +147,8 @@ impl Elections {
             let left = election_left.max(self.leader_time_left());
             let pause = if !left.is_zero() {
                 retry_pause = RETRY_PAUSE_MIN;
-                // The minimum lets the other followers' leases expire too.
+                // Add a random 2/64 to 9/64 of a lease. The lower bound gives the leases of the
+                // other followers time to expire too, because they reject pre-votes until then.
                 let sixty_fourths = 2 + u32::try_from(random_u64().unwrap_or(0) % 8).unwrap_or(0);
                 left.min(lease) + lease * sixty_fourths / 64
             } else if from > Instant::now() {
@@ -178,7 +183,8 @@ impl Elections {
             return Ok(());
         }
         self.consensus.raft().trigger().elect(true).await?;
-        // A group without a quorum must not keep its turn for long.
+        // Hold the permit while the election makes progress, but only for a limited time. A group
+        // without a quorum would otherwise keep other groups from campaigning.
         let turn_max = self.consensus.election_timeout() / if self.is_paced() { 2 } else { 4 };
         if turn.is_some() && timeout(turn_max, view.changed()).await.is_ok() {
             drop(
@@ -192,14 +198,16 @@ impl Elections {
         Ok(())
     }
 
-    /// Whether this named group is to replace a leader for which no client waits.
+    /// Whether this group's election has low priority: it is a named group that has had a leader,
+    /// and no client is waiting for a new one.
     fn is_paced(&self) -> bool {
         self.consensus.shares_heartbeats()
             && !self.is_urgent.load(Ordering::Relaxed)
             && self.consensus.contact().last_sender().is_some()
     }
 
-    /// The number of voters that stand before this one. Raft IDs are random, so the leaders spread.
+    /// The number of voters that stand for election before this one: those with a higher Raft ID,
+    /// except the lost leader. Raft IDs are random, so the new leaders spread over the nodes.
     fn rank(&self) -> u32 {
         let lost = self
             .consensus
@@ -214,7 +222,8 @@ impl Elections {
             .sum()
     }
 
-    /// Notes that a client waits for a leader, so that the group passes those without one.
+    /// Records that a client is waiting for a leader, so that this group's election does not queue
+    /// behind those of idle groups.
     pub fn hurry(&self) {
         if self.is_paced() {
             self.is_urgent.store(true, Ordering::Relaxed);
@@ -222,7 +231,9 @@ impl Elections {
         }
     }
 
-    /// Whether nothing can become due before the next heartbeat of the host.
+    /// Whether the election task can sleep until the host's heartbeat loop wakes it. That holds in
+    /// a named group, on a leader that is not transferring leadership and on a follower that has
+    /// heard from its leader within half an election timeout.
     fn needs_no_timer(&self) -> bool {
         let is_recent = |silence| silence < self.consensus.election_timeout() / 2;
         self.consensus.shares_heartbeats()
@@ -235,22 +246,26 @@ impl Elections {
             }
     }
 
-    /// Gives the task its timer back if it needs one. The host calls this with each heartbeat.
+    /// Wakes the sleeping election task if it needs a timer again. Called from the host's heartbeat
+    /// loop.
     pub(crate) fn wake_if_needed(&self) {
         if !self.needs_no_timer() && self.is_parked.swap(false, Ordering::Relaxed) {
             self.stands_from.send_modify(|_| {});
         }
     }
 
-    /// How long the next step of an election takes on a disk like this node's. A winner whose first
-    /// heartbeats are not acknowledged within the lease is also silent for two leases.
+    /// The time to allow for the next step of an election, estimated from this node's sync time.
+    ///
+    /// It includes up to two extra leases. On slow disks, the winner's first heartbeats may not be
+    /// acknowledged within the lease, and it then sends none for two leases.
     fn step_time(&self) -> Duration {
         let lease = self.consensus.election_timeout();
         let sync_time = self.health.disk.sync_time();
         lease + sync_time + sync_time.min(lease) * 2
     }
 
-    /// How long the leader, or the successor that it has announced, is still to be left alone.
+    /// How long this node must still wait before it stands for election, because the leader was
+    /// heard recently or has announced a leadership transfer.
     fn leader_time_left(&self) -> Duration {
         let lease = self.consensus.election_timeout();
         if self.consensus.raft().is_leader() {
@@ -259,8 +274,10 @@ impl Elections {
         let left = |limit: Duration, elapsed: Option<Duration>| {
             elapsed.map_or(Duration::ZERO, |elapsed| limit.saturating_sub(elapsed))
         };
-        // The voter with the fastest disk stands first, but each one within the two leases for
-        // which a leader without a quorum is silent.
+        // Each voter adds its sync time to the lease, so that the one with the fastest disk stands
+        // first. A paced group also staggers its voters by rank. Both delays are capped at half a
+        // lease, so that every voter stands within the two leases for which a leader without a
+        // quorum stops its heartbeats.
         let turn = if self.is_paced() {
             lease / 4 * self.rank()
         } else {
@@ -271,9 +288,11 @@ impl Elections {
         left(silence_max, self.leader_silence()).max(transfer_left)
     }
 
-    /// Runs openraft's timer while a transfer is overdue. Nothing else makes a leader stand again.
-    /// The leader wants to leave, so the other voters first get the time for an election of their
-    /// own.
+    /// Enables openraft's election timer while this leader's transfer is overdue.
+    ///
+    /// After a failed transfer, the leader accepts no proposals in its term, and only that timer
+    /// makes it stand for a new term. The leader wanted to step down, so it first waits long enough
+    /// for the other voters to hold an election of their own.
     fn watch_transfer(&self) {
         let transfer_term = self.consensus.paused_term();
         let is_overdue = self.consensus.raft().is_leader()
@@ -312,8 +331,11 @@ impl Elections {
             .is_some_and(|silence| silence < self.consensus.election_timeout())
     }
 
-    /// Returns whether the lease has expired, and then keeps the host from renewing it. That must
-    /// precede any vote, or the leader could serve weak reads beside its successor.
+    /// Prepares this node to vote or stand for election. Returns `false` if a lease is still valid.
+    ///
+    /// Otherwise stops the host's heartbeats from renewing the old leader's lease, and checks again
+    /// in case one has just done so. This must precede any vote, or the old leader could keep its
+    /// lease and serve weak reads after its successor is elected.
     pub(crate) fn leave_leader(&self) -> bool {
         if self.is_leased() {
             return false;
@@ -350,7 +372,8 @@ impl Elections {
         else {
             return;
         };
-        // Only the announcement of a transfer ends a lease, and this one names no successor.
+        // openraft ends a lease early only when a transfer is announced. This request names the old
+        // leader as its own successor, so it ends the lease without starting an election.
         let request = TransferLeaderRequest::new(vote, vote.leader_id.node_id, None);
         let raft = self.consensus.raft().clone();
         self.tasks.spawn("end the lease", async move {
@@ -359,7 +382,8 @@ impl Elections {
     }
 }
 
-/// The other replicas of a group that wakes open within milliseconds.
+/// The initial pause between election attempts. It is short because, when a group wakes, the other
+/// replicas open within milliseconds.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(7);
 /// Lets a voter with a fast disk wait for two syncs of three seconds on other nodes.
 const BACKOFF_MAX: Duration = Duration::from_secs(8);

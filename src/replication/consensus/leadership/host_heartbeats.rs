@@ -1,4 +1,4 @@
-//! One heartbeat per pair of hosts, which stands for those of all named groups.
+//! Sends one heartbeat per pair of hosts, in place of the heartbeats of all named groups.
 //!
 //! Each interval, a host collects a `Claim` from every replica that leads, and sends each peer
 //! those that concern it. The peer shows each claim to its own replica, and answers. That takes a
@@ -65,7 +65,8 @@ type Claims = Vec<(GroupId, Claim, Quorum)>;
 struct Link {
     next: Claims,
     published: watch::Sender<Arc<Claims>>,
-    /// Whether the peer answers, or is down, so that the groups' own heartbeats would add nothing.
+    /// Whether the groups can omit their own heartbeats to this peer. That is so if the peer
+    /// responds on the heartbeat stream, or is down, so that no heartbeat would reach it.
     is_sufficient: Arc<AtomicBool>,
 }
 
@@ -101,7 +102,9 @@ impl HostHeartbeats {
                         Some(link) => link,
                         None => links.entry(node.to_owned()).or_default(),
                     };
-                    // While a node replaces its replica, both are members.
+                    // While a node replaces its replica, the old and the new one are both members.
+                    // A heartbeat carries only one claim per group, so Raft must send its own
+                    // heartbeats.
                     if link.next.last().is_some_and(|(last, ..)| last == group) {
                         return false;
                     }
@@ -261,9 +264,11 @@ fn difference(old: &Claims, new: &Claims) -> Heartbeat {
     Heartbeat(changes)
 }
 
-/// With more replicas than this, a heartbeat takes enough time to be worth sending less often.
+/// With more replicas than this, the host sends at most four heartbeats per lease, because
+/// collecting the claims becomes expensive.
 const CROWD: usize = 256;
-/// Covers a round trip of several leases.
+/// The maximum number of heartbeats that await a response on one stream. It is enough for a round
+/// trip that lasts several leases.
 const UNANSWERED_MAX: usize = 32;
 /// More groups than a host can have open.
 const CLAIMS_MAX: usize = 1 << 17;

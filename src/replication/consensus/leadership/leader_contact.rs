@@ -20,7 +20,7 @@ pub struct LeaderContact(Mutex<ContactState>);
 struct ContactState {
     /// The arrival time and sender of the last message from a node that claims to be the leader.
     arrived: Option<(Instant, LeaderId)>,
-    /// The same for the last message that Raft's core has accepted.
+    /// The arrival time and sender of the last message that Raft's core has accepted.
     followed: Option<(Instant, LeaderId)>,
     /// When this node last prepared to vote or to stand for election.
     withdrawn: Option<Instant>,
@@ -76,8 +76,11 @@ impl LeaderContact {
         state.followed = state.followed.max(Some((at, leader)));
     }
 
-    /// Accepts a message without Raft's core, if the core has accepted one from `leader` since the
-    /// last [`Self::withdraw`]. Returns the age of that one. The arrival must be recorded first.
+    /// Records a host heartbeat from `leader` as accepted, without involving Raft's core.
+    ///
+    /// This is allowed only if the core has accepted a message from `leader` since the last
+    /// [`Self::withdraw`]. Returns the age of that message, or `None` if there is none. The caller
+    /// must call `record_contact` first, so that a concurrent vote sees the renewed lease.
     pub(crate) fn renew(
         &self,
         at: Instant,
@@ -94,7 +97,8 @@ impl LeaderContact {
         Some(at.saturating_duration_since(followed_at))
     }
 
-    /// Ends the renewals. A lease that is found expired after this call stays so.
+    /// Makes `renew` fail until Raft's core accepts another message from a leader. If the caller
+    /// finds the lease expired after this call, no host heartbeat can revive it.
     pub(crate) fn withdraw(&self) {
         self.0.lock().withdrawn = Some(Instant::now());
     }

@@ -1,10 +1,11 @@
 //! A named replica's part in the heartbeats of its host.
 //!
 //! A [`Claim`] is a heartbeat that bypasses Raft's core. It can only renew a lease that the core
-//! has granted to a real message, so it changes no vote and no log. Its results go where those of
-//! real heartbeats do: to [`LeaderContact`](crate::leadership::leader_contact::LeaderContact) on a
-//! follower, and to [`Quorum`] on the leader. Whatever a claim cannot settle takes a real
-//! heartbeat.
+//! has granted to a real message, so it changes no vote and no log. Its results are recorded in the
+//! same places as those of real heartbeats: in
+//! [`LeaderContact`](crate::leadership::leader_contact::LeaderContact) on a follower, and in
+//! [`Quorum`] on the leader. If a member cannot accept a claim, or lags behind the commit index,
+//! the leader sends a real heartbeat.
 //!
 //! Elections, weak reads and `freshness` rely on claims. Commits and linearizable reads never do.
 
@@ -41,7 +42,8 @@ pub(crate) struct Claim {
 pub(crate) enum Verdict {
     /// The member has renewed the leader's lease.
     Follows,
-    /// It has done so too, but may have missed the commit index.
+    /// The member has renewed the lease, but has not applied the claim's commit index. The leader
+    /// sends a real heartbeat, because a claim does not pass that index to Raft.
     Lags,
     /// Only Raft's core can tell whether the member accepts this leader.
     Unconfirmed,
@@ -75,7 +77,8 @@ pub(crate) struct Liveness {
     health: Arc<Health>,
     applied_state: Arc<AppliedStateTracker>,
     log: Log,
-    /// Copies, because each access to a quiet replica misses the CPU's cache.
+    /// The Raft ID and the lease are copied from `consensus`, because reading them from an idle
+    /// replica on every heartbeat would miss the CPU cache.
     raft_id: u64,
     lease: Duration,
     /// When a claim last renewed the lease of another node.
@@ -104,8 +107,11 @@ impl Liveness {
         }
     }
 
-    /// Does what the replica's timers would do in one interval. On a leader, `send` gets a claim
-    /// for each member with the name of its node, and returns whether that is enough.
+    /// Does the periodic work of this replica for one heartbeat interval of the host.
+    ///
+    /// On a leader, calls `send` for each other member with the name of its node and a claim.
+    /// `send` returns whether the claim can replace Raft's own heartbeats to that member. Raft's
+    /// heartbeats are turned off only if that holds for all members.
     pub(crate) fn beat(
         &mut self,
         now: Instant,
@@ -127,13 +133,15 @@ impl Liveness {
         self.elected.take_if(|(last, _)| *last != leader);
         let (_, elected_at) = *self.elected.get_or_insert((leader, now));
         let followed_at = quorum.last_acknowledged(leader, config);
-        // A leader without a quorum is silent in every second period of two leases. The followers
-        // that still hear it could otherwise never vote for another.
+        // A leader without a quorum alternates between sending heartbeats and pausing them, for two
+        // leases each. Without the pauses, the followers that still hear it would keep renewing its
+        // lease, and could never vote for another candidate.
         let period = self.lease * 2;
         let periods = followed_at.unwrap_or(elected_at).elapsed().as_millis() / period.as_millis();
         let is_muted = periods % 2 == 1;
         quorum.mute(is_muted.then_some(leader));
-        // During a transfer or a change of the voters, Raft knows best when to send heartbeats.
+        // Claims replace Raft's heartbeats only in a steady state. During a shutdown, a leadership
+        // transfer or a change of the voters, Raft sends its own.
         let is_steady = metrics.vote.committed
             && !self.consensus.is_closing()
             && self.consensus.paused_term() != leader.term
@@ -160,7 +168,8 @@ impl Liveness {
             raft.runtime_config().heartbeat(!is_sufficient);
         }
         if quorum.take_heartbeat_request() && is_sufficient {
-            // If Raft's queue is full, the member asks again.
+            // Do not wait if Raft's queue is full. The request is then dropped, but the member's
+            // response to the next claim repeats it.
             tokio::task::unconstrained(raft.trigger().heartbeat()).now_or_never();
         }
     }

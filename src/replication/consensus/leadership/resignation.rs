@@ -49,7 +49,8 @@ impl LatestSync {
         }
     }
 
-    /// An earlier sync is no evidence, because both disks may have slowed down since.
+    /// Whether this sync took less than half as long as `other`, and began no earlier. An earlier
+    /// sync is no evidence, because both disks may have slowed down since.
     fn is_clearly_faster_than(self, other: Self) -> bool {
         self.since_start <= other.since_start && self.took < other.took / 2
     }
@@ -75,7 +76,8 @@ impl Resignation {
         })
     }
 
-    /// Resigns whenever this node leads with a hung disk or a late writer. Never returns.
+    /// Resigns whenever this node leads and its disk is hung, or slow disk calls have together kept
+    /// the writer thread waiting for too long (the writer is *late*). Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.health.disk.wait_stuck().await;
@@ -116,7 +118,8 @@ impl Resignation {
         }
         let deadline = Instant::now() + self.election_wait();
         while Instant::now() < deadline {
-            // Repeated, because a request may have been queued just after the last time.
+            // Each call wakes only the requests that are already waiting for the writer. Repeat it
+            // for those that have begun to wait since the previous call.
             disk.resign(term);
             if let Some(leader) = self.consensus.next_leader(term) {
                 return Ok(leader);
@@ -140,7 +143,8 @@ impl Resignation {
             .flat_map(|report| report.healthy_peers)
             .filter(|id| progress.health(*id).is_unreachable);
         let healthy: BTreeSet<u64> = indirect.chain(direct.iter().copied()).collect();
-        // A writer that is only late would be just as late on an equally slow successor.
+        // If the disk is slow rather than hung, a successor with an equally slow disk would not
+        // help. A peer that reports a slow disk then counts only if its syncs are clearly faster.
         let is_hung = self.health.disk.hung().is_some();
         let (mut faster, slow): (BTreeSet<_>, BTreeSet<_>) = healthy
             .iter()
@@ -152,8 +156,9 @@ impl Resignation {
         is_quorum(&config, &faster)
     }
 
-    /// Returns those `peers` whose disk is now clearly faster than this node's. They must be asked,
-    /// because a late writer makes no commits that would measure them.
+    /// Returns those `peers` whose disk is now clearly faster than this node's. Each is asked for
+    /// its latest sync, because the blocked writer sends no entries whose acknowledgements could be
+    /// timed.
     async fn clearly_faster(&self, peers: &BTreeSet<u64>) -> Vec<u64> {
         let own = LatestSync::of(&self.health);
         let mut members = self.consensus.known_members();

@@ -161,7 +161,9 @@ struct Pacing {
 
 impl Pacing {
     fn record(&mut self, took: Duration) {
-        // The estimate rises slowly, so that it follows a leader that has moved away.
+        // The estimate rises by only about 1/16 per round. A few slow rounds barely affect it, but
+        // it still adapts if the round trip grows for good, as when a distant node becomes the
+        // leader.
         let ceiling = self
             .fastest
             .map(|fastest| fastest + fastest / 16 + Duration::from_micros(20));
@@ -221,7 +223,8 @@ impl Confirmations {
 /// Like [`confirmed`], but sends heartbeats to all members only if probing fails.
 async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Position, ConfirmError> {
     let probing = async {
-        // This only fetches the read index. The probe is the proof, and not the lease.
+        // `LeaseRead` is used only to obtain the read index without sending heartbeats. The probe
+        // below confirms the leadership, so the read does not depend on the lease.
         let index = if let Some(index) = prober.quiet_index() {
             index
         } else {
@@ -234,7 +237,8 @@ async fn probed(raft: &Raft, prober: &Prober, timeout: Duration) -> Result<Posit
             (metrics.state.is_leader() && metrics.vote.leader_id == index.leader_id)
                 .then(|| Arc::clone(&metrics.membership_config))?
         };
-        // The round must time out before the probes do, or slow peers would cause heartbeats.
+        // The probes get twice the round's timeout, so that the round times out first. If the
+        // probes timed out, slow peers would trigger the fallback to heartbeats and add more load.
         let is_confirmed = prober
             .confirms(index.leader_id, config.membership(), timeout * 2)
             .await;
@@ -264,7 +268,9 @@ pub(crate) async fn confirmed(
         let index = linearizer.map_err(Box::new)?;
         let index = *index.read_log_id().log_id();
         if !wallaby_mutants::is(Bug::AcknowledgedByIndex) {
-            // openraft has sent heartbeats, but does not wait for their own replies.
+            // openraft has sent heartbeats, but may have counted replies to earlier requests as
+            // their acknowledgements (see `peers::quorum`). Wait until a quorum has acknowledged a
+            // request that was sent after this round began.
             quorum
                 .wait_acknowledged(raft, index.leader_id, started)
                 .await?;

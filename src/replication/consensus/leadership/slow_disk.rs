@@ -30,8 +30,8 @@ use wallaby_store::disk::space::DiskSpace;
 use wallaby_store::open::Store;
 use wallaby_store::writer_thread::watches::Watches;
 
-/// Keeps the evidence about the host's disk recent, also without writes. Runs until the log closes
-/// or fails.
+/// Probes the host's disk so that its sync latency is known even without writes, and reports a slow
+/// disk or an unusable data directory. Runs until the log closes or fails.
 pub(crate) async fn report(
     health: Arc<Health>,
     log: Log,
@@ -44,7 +44,8 @@ pub(crate) async fn report(
     loop {
         let is_pending = health.reported.is_pending(Check::DiskSlow, false);
         let pause = if latency().is_slow() || latency().latest() >= SYNC_TIME_MAX {
-            // The verdict is known, and the probe must not delay an election or a commit.
+            // The disk is already known to be slow. Probe less often, so that the probes do not
+            // delay the syncs of an election or a commit.
             health.disk.sync_time() * 2
         } else if latency().is_suspect() || is_pending {
             Duration::ZERO
@@ -61,8 +62,9 @@ pub(crate) async fn report(
         health
             .reported
             .set(Check::Service, probed.as_ref().err().map(unusable));
-        // A verdict from several syncs of this length would come too late. Only a fast sync
-        // withdraws this one.
+        // `SyncLatency` needs several slow syncs to report a slow disk, which takes too long if
+        // each lasts `SYNC_TIME_MAX`. One such sync is therefore reported at once, and the report
+        // stays until a sync is faster than `SyncLatency::SLOW`. A large write-back suppresses it.
         let longest = latency().latest().max(probed.unwrap_or_default());
         let limit = if is_too_slow {
             SyncLatency::SLOW
@@ -157,7 +159,8 @@ impl SlowLeader {
                 }
                 slow_commits = 0;
             }
-            // The commits of a slow disk are further apart, and those of a fast one need no look.
+            // Check at most once per `SyncLatency::SLOW`. The commits of a slow disk are further
+            // apart than that, and the commits of a fast disk need not be checked one by one.
             tokio::time::sleep(SyncLatency::SLOW).await;
         }
     }
@@ -183,9 +186,11 @@ impl SlowLeader {
     }
 }
 
-/// A sync that hangs after this pause is still reported within 10 s of the fault.
+/// The pause between probes of a healthy disk. It is short enough that a disk that hangs just after
+/// a probe is still reported within 10 s.
 const PROBE_PAUSE: Duration = Duration::from_secs(2);
-/// A failover takes up to 12 syncs, and must end within 30 s.
+/// A single sync of this length is reported as a slow disk. A failover takes up to 12 syncs, and
+/// must end within 30 s.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(2);
 const PROBE_FREE_BYTES_MIN: u64 = 1 << 20;
 const SLOW_COMMITS_MIN: u32 = 2;

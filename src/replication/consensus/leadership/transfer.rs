@@ -27,9 +27,9 @@ use wallaby_store::commit::in_flight::InFlight;
 use wallaby_store::open::Store;
 use wallaby_transport::BoxFuture;
 
-/// What a leader's users must finish before another member takes over.
+/// Hooks for the work outside this crate that must finish before leadership is transferred.
 pub trait TransferHooks: Send + Sync {
-    /// Whether a reader of the log is still on its way to `index`.
+    /// Whether a reader of the log, such as the archive, has yet to reach `index`.
     fn needs_log_up_to(&self, index: u64) -> bool;
 
     /// Ends whatever holds the write lock, well before `deadline`. New writes are already paused.
@@ -135,7 +135,8 @@ impl LeadershipTransfer {
         Ok(())
     }
 
-    /// The term that began with the last [`Self::move_leader`].
+    /// The term that began with the last [`Self::move_leader`], in which the operator's choice of
+    /// leader overrides `--leader-priority`.
     pub fn moved_term(&self) -> Option<u64> {
         *self.moved_term.lock()
     }
@@ -156,7 +157,8 @@ impl LeadershipTransfer {
             Err(error @ (StepDownError::CatchUpTimeout | StepDownError::ElectionTimeout)) => {
                 Err(error)
             }
-            // The other errors precede the transfer, and have cost little.
+            // The other errors normally occur before Raft's transfer starts, so this node still
+            // leads and has paused writes briefly at most.
             Err(_) => Ok(false),
         }
     }
@@ -342,9 +344,9 @@ impl LeadershipTransfer {
         Err(StepDownError::ElectionTimeout)
     }
 
-    /// Waits while a reader of this leader's log needs commits that members have received only in a
-    /// snapshot. As the leader, such a member would leave the reader a gap. Writes continue
-    /// meanwhile.
+    /// Waits until the readers of this leader's log, such as the archive, have the commits that
+    /// members received only in a snapshot. Such a member lacks those entries in its log, so the
+    /// reader would have a gap if that member became the leader. Writes continue meanwhile.
     ///
     /// Gives up after `timeout`, because availability matters more than the gap.
     pub(crate) async fn wait_for_log_readers(&self, timeout: Duration) {

@@ -67,7 +67,8 @@ impl MemberChanges {
         if let Some(elsewhere) = self.redirect_to_leader() {
             return elsewhere;
         }
-        // Raft keeps a leader that has lost its quorum, and its change would never commit.
+        // Raft still reports this node as the leader after it has lost its quorum. A membership
+        // change would then never commit, so confirm the leadership first.
         let confirm = || rounds::confirmed(&self.raft, &self.quorum, CONFIRM_TIMEOUT);
         if !request.is_returning && confirm().await.is_err() {
             return JoinReply::NotLeader(None);

@@ -473,7 +473,9 @@ impl Membership {
             );
             let is_replaced = replies.is_replaced || members.is_replaced;
             match replies.cluster() {
-                // The flag is right, and the other node is wrong; see `split_brain`.
+                // The node of the other cluster is at the address of one of this cluster's members,
+                // so `--join` is correct and that node is misconfigured. Only warn; see
+                // `split_brain`.
                 Some(theirs) if members.other_cluster == Some(theirs) && !is_replaced => {
                     let reason = "a node of another cluster has the address of a member";
                     return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
@@ -587,7 +589,8 @@ const BOOTSTRAP_PEERS_MAX: usize = 64;
 /// A node that still wants to bootstrap repeats its greeting much sooner than this.
 const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
 const GREETING_INTERVAL: Duration = Duration::from_millis(300);
-/// A connection attempt outlives a request that times out, and serves the next round.
+/// This can be short, because a connection attempt continues after its request has timed out, and
+/// the next round of greetings uses the connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);

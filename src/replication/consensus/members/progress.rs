@@ -57,7 +57,8 @@ pub struct PeerHealth {
     pub error: Option<TransportError>,
     /// Whether the node responded to the last poll that its replica is not open.
     pub is_closed: bool,
-    /// Whether a node without the member's data has used its name since its last report.
+    /// Whether the member has lost its data: since its last report, a node with its name but
+    /// another Raft ID has been seen.
     pub is_wiped: bool,
     /// The last report; `None` before the first one.
     pub report: Option<HealthReport>,
@@ -66,7 +67,7 @@ pub struct PeerHealth {
 /// Polls a member for its progress and health.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct ProgressRequest {
-    /// The member first purges its log for a transaction of this size.
+    /// If set, the member first purges its log to make space for a transaction of this size.
     pub purge_bytes: Option<u64>,
 }
 request!(Progress, Control, ProgressRequest => (ProgressReport, HealthReport));
@@ -83,7 +84,7 @@ struct PolledProgress {
 
 /// The last reports of the other members, by Raft ID, and the source of this node's own.
 pub struct MembersProgress {
-    /// What is left on each node while there is no leader.
+    /// The copies of the database that survive on each node, collected while there is no leader.
     pub remains: Survey,
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
     polled_at: Mutex<Instant>,
@@ -152,7 +153,9 @@ impl MembersProgress {
         }
     }
 
-    /// Records that another node has the name of a member, unless that member responds.
+    /// Marks member `id` as wiped, after a node with another Raft ID was seen under its name. The
+    /// mark is set only if the last poll of the member failed: a member that still responds has its
+    /// data, and the other node merely has a duplicate name.
     pub(crate) fn record_wiped(&self, id: u64) {
         if let Some(peer) = self.reports.lock().get_mut(&id) {
             peer.is_wiped = peer.is_unreachable;
@@ -276,10 +279,12 @@ impl MembersProgress {
         }
     }
 
-    /// Polls the members, unless the timer does so often enough.
+    /// Polls the members if their reports are out of date. That happens only in a named group whose
+    /// periodic polling is slowed down or off.
     pub async fn refresh(&self) {
         if self.is_outdated() {
-            // A leader knows which members would only make it wait.
+            // A leader skips the members that do not acknowledge its heartbeats, because polling
+            // them would only run into the timeout. A follower cannot tell, and polls all.
             let is_leader = self.consensus.raft().is_leader();
             let may_reply = |id, _| !is_leader || self.consensus.is_responsive(id);
             self.poll_selected(&may_reply, POLL_TIMEOUT / 2).await;

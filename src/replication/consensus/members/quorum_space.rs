@@ -50,7 +50,8 @@ struct Demand {
     required: Reservation,
     /// The new size of the database if it grows, and otherwise 0.
     database_bytes: u64,
-    /// Whether the leader's growth takes the place of a file that it deletes.
+    /// Whether the transaction is a load. The leader is then exempt from the limit on database
+    /// growth, because it deletes the loaded file, which frees that space.
     is_load: bool,
 }
 
@@ -80,8 +81,11 @@ impl QuorumSpace {
         })
     }
 
-    /// Whether a transaction needs no check, which would cost more than the write: a voter without
-    /// room for a small write would have reported low space. Any other commit is exclusive.
+    /// Whether a transaction can skip the disk space check, which would cost more than the write.
+    ///
+    /// This holds if the transaction is small and no voter has reported low space, as a voter
+    /// without space for a small write would have done. Any other transaction is committed
+    /// exclusively, that is, with no other commit pending.
     pub(crate) fn is_ample(&self, required: Reservation) -> bool {
         let is_voter = |id: &u64| {
             let metrics = self.consensus.raft().metrics();
@@ -113,14 +117,18 @@ impl QuorumSpace {
         Ok(())
     }
 
-    /// Names the voters that lack the space for a load, if no quorum has it. The load's largest
-    /// transaction has `required`, and it ends with `database_bytes`. Blocks.
+    /// Checks the disk space for a load. If no quorum has it, returns a description of the voters
+    /// that lack it. Blocks.
+    ///
+    /// `required` is the space for the load's largest transaction, and `database_bytes` is the
+    /// largest size that the database reaches.
     pub fn lacking_for_load(&self, required: Reservation, database_bytes: u64) -> Option<String> {
         let voters = self.survey(required, database_bytes, true);
         voters.is_short().then(|| voters.describe(&self.consensus))
     }
 
-    /// Finds the voters that have the space, after asking and purging as far as that can help.
+    /// Determines which voters have the space. If the last reports show no quorum, polls the voters
+    /// again as needed, and has those that lack the space purge their logs.
     fn survey(&self, required: Reservation, database_bytes: u64, is_load: bool) -> Voters {
         let is_small = required.log <= LARGE_BYTES;
         self.disk_space.measure();

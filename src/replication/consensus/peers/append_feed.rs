@@ -106,7 +106,9 @@ impl AppendFeed {
         self.writer.finish();
     }
 
-    /// Whether the peer's next entries are corrupt. Raft purges them only once the stream fails.
+    /// Whether replication is stuck because the entries that the peer needs next are in a corrupt
+    /// segment of the local log. Reading them yields only empty requests. The stream must then end,
+    /// because openraft does not purge entries that a stream is still replicating.
     fn is_stuck(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let sent = request.prev_log_id.map(|id| id.index);
         request.entries.is_empty()

@@ -1,7 +1,7 @@
 //! Restricts the commit index that a leader tells its followers. Raft allows any lower one.
 //!
-//! * A leader that has lost its quorum tells none. A later leader may have committed more, so its
-//!   remaining followers must not take their data for fresh.
+//! * A leader that has lost its quorum sends no commit index. A later leader may have committed
+//!   more, so the remaining followers must not conclude that their data is fresh.
 //! * No follower learns that a chunked transaction has committed before the leader has applied it.
 //!   Until then no client can have seen the transaction, so reads need not wait for it.
 
@@ -49,7 +49,8 @@ impl CommitNotices {
         let leader = request.vote.leader_id;
         let config = self.view.get().config;
         let followed = self.quorum.last_acknowledged(leader, config.membership());
-        // The second lease allows for the round trip to a distant quorum.
+        // The limit is two leases rather than one, because an acknowledgement is dated from when
+        // its request was sent, and so is already a round trip old when it arrives.
         if followed.is_none_or(|at| at.elapsed() > self.lease * 2) {
             request.leader_commit = None;
         } else if self.in_flight.chunked_phase(leader).is_some() {

@@ -122,7 +122,8 @@ impl RaftHandler {
             raft.vote(request).await
         };
         let result = result.map_err(|_| Rejection::NotRunning)?;
-        // The candidate may have a client, and only this node the log that can win.
+        // The candidate cannot win this vote, because this node's log is more recent. A client may
+        // be waiting on the candidate, so give this node's own election priority.
         if !result.vote_granted && result.last_log_id > last {
             self.elections.hurry();
         }
@@ -240,7 +241,8 @@ impl RaftHandler {
             .validator
             .append(&self.consensus, peer, &mut request, page_bytes);
         if let Err(invalid) = validated {
-            // The majority may have gone back in time while this node was cut off.
+            // Inconsistent log ids can mean that a majority was started from old copies of their
+            // data while this node was cut off. Compare the histories to detect and report that.
             if invalid.violation == Violation::InconsistentLogIds {
                 self.compare_history(peer, request.vote).await?;
             }
@@ -252,7 +254,8 @@ impl RaftHandler {
                 base: log_id_of(base).into(),
             });
         }
-        // Raft could not reply, and the leader's repeated requests would pile up in its queue.
+        // With a hung log, Raft could not reply, and the leader's retries would pile up in its
+        // queue. Reject the request here, but still record that the leader is alive.
         if self.health.disk.is_log_hung() {
             let leader = request.vote.leader_id;
             self.consensus
@@ -317,7 +320,8 @@ impl RaftHandler {
         }
         let admit = |manifest: Manifest| async move {
             self.validator.snapshot(peer, &vote, &manifest)?;
-            // A new node learns the cluster version here, and needs it to install with one copy.
+            // A new node learns the cluster version from the manifest. It must adopt the version
+            // now, because that enables the installation that does not store the new pages twice.
             let version = manifest.settings.cluster_version;
             self.consensus.adopt_cluster_version(version).await?;
             Ok(self.consensus.cluster_version())
@@ -338,8 +342,9 @@ impl RaftHandler {
         let was_serving = health.failure().is_none();
         let installing = install(self.consensus.raft(), vote, received);
         match with_progress(installing, (&done, all), transfer, replies).await {
-            // This snapshot is durable, and Raft has stopped for its installation. After an error,
-            // the leader would send another one instead of the log.
+            // Raft has stopped on purpose: the snapshot is durable, and is installed while the
+            // replica reopens. Report success, because after an error the leader would send another
+            // snapshot instead of the log entries that follow it.
             Err(_) if was_serving && health.is_reopening_planned() => Ok(vote.into()),
             result => result,
         }

@@ -56,14 +56,15 @@ impl Heartbeats {
         previous: Option<LogId>,
         exchange: impl Future<Output = HeartbeatResult> + Send + 'static,
     ) -> HeartbeatResult {
-        // The next heartbeat may be late.
+        // A reply stays valid for up to one and a half intervals, because the next heartbeat may be
+        // late.
         let sent = Instant::now();
         let lease = self.lease;
         let validity_max = self.interval * 3 / 2;
         self.in_flight.spawn(async move {
             let result = exchange.await;
-            // On a local network, each heartbeat waits for its own reply, which keeps openraft's
-            // lease exact.
+            // The validity also scales with the round trip. On a local network it ends before the
+            // next heartbeat, which then waits for its own reply and keeps openraft's lease exact.
             let round_trip = sent.elapsed();
             let validity = validity_max.min(round_trip * VALID_ROUND_TRIPS);
             Completed {
@@ -91,7 +92,8 @@ impl Heartbeats {
             };
             match completed.result {
                 result @ Ok(Err(AppendError::HigherVote(_))) => return result,
-                // openraft attributes a conflict to the current heartbeat.
+                // openraft attributes a conflict to the current heartbeat, so return one only if it
+                // is about the same entry.
                 result @ Ok(Err(AppendError::Conflict { .. }))
                     if completed.previous == previous =>
                 {

@@ -286,7 +286,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
             {
                 return Err(disk_hung());
             }
-            // openraft waits for this stream even after it has stopped, and keeps the log open.
+            // openraft keeps waiting for this stream even after Raft has stopped, which keeps the
+            // log open. Opening the stream and awaiting its replies are therefore tied to the
+            // replica's tasks, and are cancelled when the replica closes.
             let peer = self.peer();
             let opened = self
                 .tasks
@@ -528,5 +530,6 @@ fn stopped() -> RPCError<TypeConfig> {
 
 /// QUIC detects a dead peer much sooner. This only ends a stream that a live peer abandoned.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// 8 KiB/s. An entry that times out is sent again from its start, and so would never arrive.
+/// The slowest supported link, 8 KiB/s. The limit is this low because an entry that times out is
+/// sent again from its start, so on a slower link it would never arrive.
 const FLOOR_BYTES_PER_SECOND: f64 = 8192.0;

@@ -5,8 +5,9 @@
 //! none yet if a majority still holds this leader's vote. That takes no clock, and a peer replies
 //! from memory. It promises nothing for the future, so a probe does not extend the lease.
 //!
-//! Heartbeats are repeated until a reply is timely, so hundreds of waiting groups would keep a busy
-//! host overloaded. A named group asks all voters instead, once, if the nearest are late.
+//! If the nearest voters are late, the default group falls back to a round of heartbeats. A named
+//! group first probes all voters, once. Heartbeats are repeated until a reply arrives in time, so
+//! hundreds of waiting groups would keep a busy host overloaded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,8 +36,9 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// The read index of a quiet named group, for which Raft has no lease: the last entry, if that
-    /// is applied, and this node has not voted since.
+    /// Returns the read index of an idle named group without asking openraft, whose own lease has
+    /// expired there. The read index is the last log entry, provided that it is applied and comes
+    /// from the leader of this node's current vote.
     pub(crate) fn quiet_index(&self) -> Option<LogId> {
         self.shares_heartbeats.then_some(())?;
         let applied = self.applied_state.positions().applied?;
@@ -45,7 +47,8 @@ impl Prober {
             .then_some(index)
     }
 
-    /// Whether a majority is found to follow `leader`, which is never so while the voters change.
+    /// Whether a majority of the voters confirms that it still follows `leader`. Always returns
+    /// `false` in a joint configuration.
     pub(crate) async fn confirms(
         &self,
         leader: LeaderId,

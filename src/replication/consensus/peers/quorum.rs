@@ -10,7 +10,8 @@
 //! to requests that it has just sent, and serve stale reads. Leadership checks therefore also
 //! consult this module, which matches each reply to its own request.
 //!
-//! The answers to a host's heartbeats are kept apart. They renew the lease, but confirm no read.
+//! Responses to the host's shared heartbeats are recorded separately. They renew the leader's
+//! lease, but never confirm a linearizable read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,13 +40,15 @@ pub struct Quorum(Arc<watch::Sender<Acknowledged>>);
 #[derive(Default)]
 struct Acknowledged {
     requests: BTreeMap<u64, (LeaderId, Instant)>,
-    /// The same for the heartbeats of the host.
+    /// For each peer, the leadership and the send time of the last shared host heartbeat that the
+    /// peer accepted. `requests` holds the same for Raft's own heartbeats and appends.
     supports: BTreeMap<u64, (LeaderId, Instant)>,
     /// The number of running rounds, by [`Round`].
     rounds: [usize; 2],
     /// Whether a member has asked for a real heartbeat.
     needs_heartbeat: bool,
-    /// The leadership that must send no heartbeats for now.
+    /// The leadership whose heartbeats are paused because it has lost its quorum; see
+    /// `Liveness::beat`.
     muted: Option<LeaderId>,
     append_times: BTreeMap<u64, Duration>,
 }
@@ -53,9 +56,11 @@ struct Acknowledged {
 /// Why Raft is made to send a round of heartbeats.
 #[derive(Clone, Copy)]
 pub(crate) enum Round {
-    /// Raft is to accept proposals, which only real acknowledgements then commit.
+    /// The round renews openraft's own lease, so that it accepts proposals. Its heartbeats may be
+    /// answered locally, which is safe because a commit still needs real acknowledgements.
     Renewal,
-    /// The members are to confirm the leader.
+    /// The round confirms the leadership, as for a linearizable read. Its heartbeats must reach the
+    /// members.
     Confirmation,
 }
 
@@ -89,8 +94,9 @@ impl Quorum {
         });
     }
 
-    /// Whether a heartbeat to `peer` needs no packet: it only renews Raft's own lease, and the peer
-    /// has answered the host within `lease`.
+    /// Whether a Raft heartbeat to `peer` can be answered locally instead of being sent. That is so
+    /// if only renewal rounds are running, and the peer has accepted a shared host heartbeat that
+    /// was sent within `lease`.
     pub(crate) fn answers_locally(&self, peer: u64, leader: LeaderId, lease: Duration) -> bool {
         let state = self.0.borrow();
         let is_supported =
@@ -108,7 +114,10 @@ impl Quorum {
         self.change(|state| state.needs_heartbeat = true);
     }
 
-    /// A confirmation needs further heartbeats, because Raft learns of a late reply with the next.
+    /// Returns whether Raft must send a real heartbeat, and clears any member's request for one.
+    ///
+    /// This is also true while a confirmation round runs. A reply that arrives late is passed to
+    /// Raft only with the next heartbeat (see `heartbeats`), so the round needs further ones.
     pub(crate) fn take_heartbeat_request(&self) -> bool {
         let mut is_needed = false;
         self.change(|state| {

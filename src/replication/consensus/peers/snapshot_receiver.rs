@@ -54,7 +54,8 @@ type Replies<'a> = tokio::sync::Mutex<&'a mut FrameWriter>;
 struct ReceiveState {
     base: Option<PinnedSnapshot>,
     manifest: Manifest,
-    /// Has the spool until it is verified, so that an interrupted attempt leaves it open.
+    /// Owns the spool until verification, so that an interrupted attempt leaves the spool open for
+    /// the next one.
     resumption: OwnedMutexGuard<Resumption>,
     last: u32,
     received: u64,
@@ -111,7 +112,8 @@ impl SnapshotReceiver {
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
         let mut resumption = Arc::clone(&self.resumption).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
-        // What did not fit before an upgrade was finalized may fit now.
+        // At a higher cluster version, an installation needs less disk space (see `check_space`).
+        // Forget a shortage from before the upgrade, so that the transfer is tried again.
         if std::mem::replace(&mut resumption.version, version) < version {
             self.disk_space.clear_snapshot_shortage();
         }
@@ -177,7 +179,7 @@ impl SnapshotReceiver {
         if check().await.is_ok() {
             return Ok(());
         }
-        // The snapshot replaces the whole log.
+        // Purge as much as possible, because the snapshot replaces the whole log anyway.
         self.disk_space.purge_for(u64::MAX).await;
         let Err(shortage) = check().await else {
             return Ok(());
@@ -186,7 +188,9 @@ impl SnapshotReceiver {
         let state = Arc::clone(state);
         let path = self.dir.join(INCOMING);
         let removed = blocking(move || {
-            // The next transfer must not begin before this, even if the future is dropped.
+            // `state` holds the `resumption` lock, and this closure keeps it until the file is
+            // removed. The next transfer therefore cannot begin earlier, even if this future is
+            // dropped.
             let mut state = lock(&state);
             state.resumption.pages = None;
             disk_call(DiskTarget::Temporary, || std::fs::remove_file(path))
@@ -247,8 +251,9 @@ impl SnapshotReceiver {
     }
 }
 
-/// Opens the spool of an interrupted transfer, unless it is open. The result is kept even if the
-/// leader has stopped waiting. Blocks.
+/// Opens the spool of an interrupted transfer, unless it is already open. The spool is stored in
+/// `resumption`, so the next attempt can use it even if the leader has given up on this one.
+/// Blocks.
 fn open_kept(
     dir: &Path,
     mut resumption: OwnedMutexGuard<Resumption>,
@@ -297,7 +302,7 @@ pub(crate) async fn with_progress<T>(
         if done > reported {
             reported = done;
             transfer.advance(done, all, 0);
-            // Sending the result reports a broken stream.
+            // Ignore a send error. A broken stream is reported when the result frame is sent.
             drop(send(replies, &ReceiverFrame::Acknowledged(transfer.bytes())).await);
         }
     }
@@ -326,7 +331,8 @@ async fn send_hashes(
 }
 
 impl ReceiveState {
-    /// The highest spooled page. A shortage of space removes the spool while hashes are being sent.
+    /// The highest page number in the spool, or 0. The spool may be gone, because `secure_space`
+    /// can remove it while hashes are still being sent.
     fn last_spooled(&self) -> u32 {
         self.resumption
             .pages
@@ -363,8 +369,9 @@ impl ReceiveState {
         Ok(ReceiverFrame::Hashes { first, hashes })
     }
 
-    /// Checks the space for the pages that are certain to arrive, because this node has no version
-    /// of them. The headroom of the disk holds one frame of other pages.
+    /// Checks that the disk has space for the installation, and for the pages that are certain to
+    /// arrive because this node has no version of them. Other differing pages are not counted in
+    /// advance: the check runs before each frame, and the disk's headroom covers one frame.
     fn check_space(&self, disk_space: &DiskSpace) -> Result<(), SnapshotShortage> {
         let size = self.manifest.page_size;
         let all = self.manifest.page_count;
@@ -373,7 +380,8 @@ impl ReceiveState {
         let more_bytes = bytes_after(own.max(self.last_spooled()))..=bytes_after(self.last);
         let mut main_bytes = all.file_bytes(size);
         if self.resumption.version >= ClusterVersion::V0_5 {
-            // The new pages move out of the spool, so only those of one step exist twice.
+            // The installation frees the spool step by step as it copies new pages to the main
+            // file, so only the pages of one step take up space twice.
             let own_bytes = PageCount(own).file_bytes(size);
             main_bytes = main_bytes.min(own_bytes + disk_space.install_step_bytes());
         }

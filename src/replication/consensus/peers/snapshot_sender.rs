@@ -349,7 +349,8 @@ const WINDOW_MIN: u64 = 512 << 10;
 const WINDOW_MAX: u64 = 8 << 20;
 /// The number of frames that are read and compressed ahead of the frame being sent.
 const FRAMES_AHEAD: usize = 2;
-/// A restarted peer first reads its spool. If that takes longer, a later attempt finds it done.
+/// The wait for the ready frame. A restarted peer first reads its spool. If that takes longer, the
+/// peer still finishes reading, and a later attempt does not have to wait for it.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Applies to each run of hashes, for which the peer reads no pages.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! The messages of Raft, discovery and joining. `api::call` sends them.
+//! The messages of Raft, discovery and joining. `wallaby_runtime::peers::call` sends them.
 //!
 //! Messages are never stored. Log ids and votes have their own wire types, so that the protocol
 //! does not depend on openraft's layouts.
@@ -154,8 +154,8 @@ pub enum AppendReply {
         /// The commit on which the entry was executed.
         base: WireLogId,
     },
-    /// The message failed validation, or the peer lacks the
-    /// disk space for its entries. The leader retries after a backoff.
+    /// The peer did not accept the message, for example because it failed validation, or because
+    /// the peer's disk is full or hung. The leader retries after a backoff.
     Rejected,
 }
 

@@ -13,7 +13,8 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
     let config = Config {
         cluster_name: "wallaby".to_owned(),
         heartbeat_interval: ms(options.heartbeat()),
-        // The minimum limits pre-votes and leadership transfers, and the maximum is the lease.
+        // openraft uses the minimum as the timeout of pre-vote and leadership transfer requests,
+        // and the maximum as the length of the lease.
         election_timeout_min: ms(options.election_timeout() * 7 / 8),
         election_timeout_max: ms(options.election_timeout()),
         // The module `election` starts the elections.
@@ -22,14 +23,17 @@ pub(crate) fn raft_config(options: &DatabaseConfig) -> Result<Config, Error> {
         // A restarted leader must win a new election. Leadership then implies a new term, and
         // applying the first entry of that term proves that all earlier entries are applied.
         enable_leader_restore: Some(false),
-        // Raft would take the silence of a group that shares heartbeats for a lost quorum.
+        // Disabled in a group that shares heartbeats. openraft does not see those, and would
+        // conclude that the leader has lost its quorum. `Liveness::beat` does this job instead.
         quorum_loss_probe_interval: (!options.shares_heartbeats)
             .then(|| ms(options.election_timeout() * 2)),
         max_payload_entries: 512,
-        // Raft's core answers no heartbeat while this queue is full. Each commit takes a place, and
-        // a follower that applies a large transaction falls behind by thousands.
+        // Raft's core responds to no heartbeat while this queue is full. Each commit takes one
+        // slot, and a follower that applies a large transaction falls behind by thousands of
+        // commits.
         state_machine_channel_size: Some(1 << 16),
-        // Snapshots and purges are driven by checkpoint records and log size: see `service::tasks`.
+        // Snapshots and purges are driven by checkpoint records and log size: see
+        // `replication/replica/maintenance/purge.rs`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         backoff: Some(RECONNECT_BACKOFF.to_owned()),

@@ -101,7 +101,7 @@ pub struct Offer {
     pub space: FreeSpace,
     /// The size to which the database may grow.
     pub database_bytes_max: u64,
-    /// The free space, for error messages.
+    /// The free space, for error messages and for choosing a new leader.
     pub free_bytes: u64,
 }
 

@@ -97,7 +97,9 @@ pub(super) fn finish_interrupted(
 /// The cluster's previous id, if the node of this directory took part in its `peers.json` recovery.
 pub fn recovered_from(dir: &Path, cluster: ClusterId) -> Result<Option<ClusterId>, Error> {
     match Switch::read(dir, DONE) {
-        // Old members are rejected without the ID too, and not even a rebuild restores the file.
+        // Corruption of this file is not fatal. The handshake rejects members of the old cluster
+        // even if the previous ID is unknown. Failing would also be permanent, because a rebuild
+        // does not restore the file.
         Err(Error::Corrupt { file, .. }) => {
             tracing::warn!(file = %file.display(), "ignoring a corrupt file; check the disk");
             Ok(None)

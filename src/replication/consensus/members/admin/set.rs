@@ -23,7 +23,8 @@ impl MemberAdmin {
     ) -> Result<(), MemberChangeError> {
         let apply = async |step: ChangeMembers<u64, Member>| {
             let _guard = self.member_changes.change_lock.lock().await;
-            // The caller's plan may be older than what another leader has done.
+            // The caller computed `wanted` in `term`. In a later term, another leader may have
+            // changed the membership since, so the step must not be applied.
             match self.consensus.leading() {
                 Some(leader) if leader.term == term => {
                     Ok(change(self.consensus.raft(), step, true).await?)
@@ -45,7 +46,8 @@ impl MemberAdmin {
                 }
             }
         }
-        // Any of the new voters may be the next leader.
+        // Any of the new voters may be the next leader, and may have caught up from a snapshot. Let
+        // the readers of this log get the entries that such a voter lacks.
         self.leadership_transfer
             .wait_for_log_readers(READER_TIMEOUT)
             .await;
@@ -64,7 +66,8 @@ impl MemberAdmin {
             let interim = voters.iter().copied().chain([own]).collect();
             apply(ChangeMembers::ReplaceAllVoters(interim)).await?;
             let old = config.nodes().map(|(id, _)| *id);
-            // A replaced member has the name of its replacement.
+            // Remove the replaced members before the transfer. It selects the successor by name,
+            // and a replaced member has the same name as its replacement.
             let replaced = old.filter(|id| *id != own && !wanted.contains_key(id));
             apply(ChangeMembers::RemoveNodes(replaced.collect())).await?;
             self.leadership_transfer
