@@ -126,8 +126,12 @@ impl StateMachine {
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
         let log_id = entry.log_id;
         let position = position_of(&log_id);
-        // A large transaction loads the leader's disk more than the others, whichever node leads.
-        // One that any disk writes within a second cannot explain a stall, however it is split.
+        // A committed entry that is not yet durable here is evidence that this node's disk is
+        // slower than those of the quorum, so the wait is reported to the disk watch. A large
+        // transaction is exempt: it puts more load on the leader's disk than on the others,
+        // whichever node leads, so the comparison would be misleading. The exemption depends on the
+        // size in bytes, not on the number of chunks, because a transaction that any disk writes
+        // within a second cannot explain a stall.
         let transaction_bytes = self.chunks.as_ref().map_or(0, StagedChunks::expected_bytes);
         let is_comparable = write_back_time(transaction_bytes).is_zero();
         let wait = is_comparable.then(|| self.health.disk.begin_log_wait(position.index));
@@ -162,7 +166,8 @@ impl StateMachine {
         }
     }
 
-    /// A failed database may lack a released transaction, so nothing counts as applied any more.
+    /// Returns an error if the replica has failed. The failure may have kept a released transaction
+    /// from reaching the database, so no entry may be reported as applied after it.
     fn check_not_failed(&self) -> io::Result<()> {
         let failure = self.health.failure();
         failure.map_or(Ok(()), |cause| Err(io::Error::other(cause)))
@@ -226,7 +231,9 @@ impl StateMachine {
         let mut fence = self.applied_state.state().fence;
         let verdict = fence.evaluate(header, position);
         if verdict == FenceDecision::Accept {
-            // All of this must be recorded before the commit leaves the queue of proposals.
+            // Record the hash, the replies and the settings before the proposal is released. Once
+            // it leaves the in-flight queue, the writer thread relies on them: for example, it
+            // finds the key of a retried request only in the reply cache.
             self.hash_chain.record(position, after);
             self.reply_cache.insert(position.index, delta.metadata());
             self.settings.apply(position.index, &delta);
@@ -282,7 +289,8 @@ impl StateMachine {
             {
                 tokio::select! {
                     biased;
-                    // The writer thread may be faster, and then keeps the publisher's lock.
+                    // The writer thread may publish the commit first, and then keep the publisher's
+                    // lock. Do not wait for `publish_decided` in that case.
                     _ = &mut published => return,
                     () = blocking(move || publisher.publish_decided()) => {}
                 }
@@ -317,7 +325,9 @@ impl StateMachine {
         self.chunks = None;
         let pages = delta.len() + earlier.as_ref().map_or(0, StagedChunks::pages);
         let reservation = Reservation::of(pages as u64, delta.header().page_size);
-        // A failed replica cannot reopen while this waits, and nothing purges its log any more.
+        // Stop waiting for disk space if the replica fails. A failed replica no longer purges its
+        // log, so the space might never be freed, and the replica cannot reopen until this call
+        // returns.
         let mut failure = self.health.watch();
         tokio::select! {
             biased;
@@ -347,7 +357,9 @@ impl StateMachine {
                     | wallaby_pages::Error::InvalidChange { .. },
                 ),
             ) => Err(self.unappliable(position, origin, &error).await),
-            // Repair failed because the other nodes have already changed the page.
+            // The delta patches a page that is corrupt on this node. The repair has failed because
+            // the other nodes have already overwritten the version of the page that the patch
+            // needs.
             Err(error @ Error::Sqlite(wallaby_pages::Error::CorruptPage(_))) => {
                 let reason = "no node has a valid copy of the corrupt page";
                 Err(self
@@ -457,7 +469,9 @@ impl openraft::storage::RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        // The log lists entries without their deltas, which may not fit in memory together.
+        // The entries in `listed` come without their deltas, because all the deltas together may
+        // not fit in memory. Keep only the log IDs and the responders, and stream the full entries
+        // from the log.
         let listed = listed.map_ok(|(entry, responder)| (entry.log_id, responder));
         let listed = listed.try_collect().await;
         let listed: Vec<_> = self.fail_on_error(listed)?;
@@ -548,5 +562,7 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointSnapshotBuilder {
     }
 }
 
-/// Most statements end within this time, which saves waking another thread.
+/// How long the state machine waits for the writer thread to publish a released commit, before it
+/// publishes from another thread. Most statements end within this time, so the other thread is
+/// rarely needed.
 const PUBLISH_DELAY_MAX: Duration = Duration::from_millis(3);

@@ -66,7 +66,8 @@ struct State {
     deferred: Vec<Pending>,
     /// When the running batch started, and its waiters.
     running: Option<(Instant, Waiters)>,
-    /// Whether a `Job::Writes` is queued or running on the writer thread, or the turn is lent.
+    /// Whether a `Job::Writes` is queued or running on the writer thread, or a mount or a load
+    /// holds the `SubmitLock`. While this is set, no further `Job::Writes` is submitted.
     is_scheduled: bool,
     submit_turn: Option<SubmitTurn>,
     is_closed: bool,
@@ -75,8 +76,9 @@ struct State {
 
 /// The state of the write queue at one moment, for the health checks.
 pub struct Activity {
-    /// Since when the oldest write has been waiting for another. A write counts even if its client
-    /// has given up, or else impatient clients would hide a writer that is stuck.
+    /// The time since which the oldest write has been waiting behind other work. Cancelled writes
+    /// count too. Otherwise clients with short timeouts would hide a stuck writer thread from the
+    /// health checks.
     pub waiting_since: Option<Instant>,
     /// When the batch started that is executing, or the oldest in-flight commit was proposed.
     pub batch_since: Option<Instant>,
@@ -149,7 +151,8 @@ impl WriteQueue {
     ) -> WriteResult {
         let mut written = self.write_all(vec![(program, key)], timeout).await?;
         match written.pop().expect("each write has a result") {
-            // Clients expect a JSON error for a failed write.
+            // Clients expect a JSON error for a failed write. The HTTP layer sends `Busy` as plain
+            // text and `NotCommitted` as JSON.
             Err(LeaderError::Rejected(RequestError::Busy(reason))) => Err(not_committed(reason)),
             written => written,
         }
@@ -172,8 +175,10 @@ impl WriteQueue {
         for receiver in self.push(writes, &cancel_token, timeout)? {
             match self.wait(receiver, &cancel_token, deadline, timeout).await {
                 Ok(result) => written.push(result),
-                // The remaining writes share the token. Their results may now say that they were
-                // skipped because of this timeout, which the client must not take as final.
+                // A write of this pipeline has executed, and the outcome is unknown. The remaining
+                // writes share its cancellation token, so their own results may only say that they
+                // were skipped because of this timeout. The client must not take that as final, so
+                // they all get this error.
                 Err(error) if cancel_token.is_uncancellable() => {
                     written.resize(count, Err(error));
                     break;
@@ -206,7 +211,9 @@ impl WriteQueue {
             ticket,
             queue,
         });
-        // Closing the queue does not reach a load, which would delay the reopening.
+        // `close` cancels only queued writes and the running batch, and a load is neither. Cancel
+        // the load when the replica fails, because the replica cannot reopen while the load
+        // occupies the writer thread.
         let cancel_on_failure = async {
             drop(self.health.watch().wait_for(Option::is_some).await);
             cancel_token.cancel();
@@ -350,7 +357,9 @@ impl WriteQueue {
         }
     }
 
-    /// Has the writer thread take a turn, behind its other jobs, if anything is queued.
+    /// Submits a `Job::Writes` if requests are queued and no turn is scheduled yet. Also asks the
+    /// holder of the `SubmitLock` to return it, and ends the group-commit delay if enough writes
+    /// have arrived.
     fn schedule(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let has_requests = state.lanes.writes() + state.lanes.begins() > 0;
         if has_requests && let Some(turn) = &mut state.submit_turn {
@@ -409,8 +418,10 @@ impl WriteQueue {
 
 /// The writer thread's side of the queue.
 impl WriteQueue {
-    /// Until when the next batch should fill, if the pending commits are not decided earlier.
-    /// Without that wait, a fast network would get many tiny batches. Transactions do not wait.
+    /// The time until which the writer thread lets the next batch fill, unless the pending commits
+    /// are decided earlier. Without that wait, a fast network would get many tiny batches. Returns
+    /// `None` if no commit is pending, or if a request for the write lock is queued, which must not
+    /// be delayed.
     pub(crate) fn next_batch_at(&self) -> Option<Instant> {
         let newest = self.writer_thread.in_flight().newest()?;
         (self.state.lock().lanes.begins() == 0).then(|| newest.since + BATCH_INTERVAL)
@@ -423,7 +434,8 @@ impl WriteQueue {
             drop(state);
             return self.start_locked_turn(request);
         }
-        // The delay would keep this thread from publishing the pending commits.
+        // Skip the group-commit delay while commits are pending: the writer thread sleeps during
+        // the delay, so it could not publish them.
         if !self.writer_thread.in_flight().is_active() {
             self.delay_batch(&mut state);
         }
@@ -470,8 +482,10 @@ impl WriteQueue {
         }
     }
 
-    /// Responds to the requests of `batch` that were executed, and charges their clients. Only the
-    /// requests that have started and were preempted stay in the batch, or they would never finish.
+    /// Responds to the requests of `batch` that were executed, and charges their clients for the
+    /// writer's time. Requests that have not started return to the queue. A request that has
+    /// started and was preempted stays in the batch and runs first in the next transaction, where
+    /// it cannot be preempted. From the queue, it could be preempted again and again.
     pub(crate) fn conclude(self: &Arc<Self>, batch: &mut WriteBatch, executed: Executed) {
         let count = executed.replies.len();
         let now = Instant::now();
@@ -480,8 +494,10 @@ impl WriteQueue {
         let is_stepwise = matches!(ran, [only] if only.runs_alone);
         let is_pipelined = |a: &Pending, b: &Pending| a.waiter.is_pipelined_with(&b.waiter);
         batch.completed += ran.chunk_by(is_pipelined).count();
-        // A pipeline commits in order. Each of its writes has a time limit of its own, so together
-        // they have none.
+        // The rest of the last pipeline fails without running in two cases. If this transaction has
+        // failed or its outcome is unknown, a later write must not commit, because a pipeline
+        // commits in order. If the batch has run for `PIPELINE_TIME_MAX`, the pipeline must give up
+        // the writer, because the time limit of a write does not bound a whole pipeline.
         let has_failed = matches!(
             executed.outcome,
             Outcome::NotCommitted(_) | Outcome::Unknown(_)
@@ -586,7 +602,9 @@ impl WriteQueue {
                 || (leadership.confirm(timeout).await && leadership.leading() == Some(leader))
         });
         runtime.spawn(async move {
-            // Closing the replica stops the confirmation, but waits until the clients are told.
+            // The confirmation is one of the replica's tasks, so closing the replica stops it and
+            // then waits for it to be dropped. Pinning it here keeps it alive until the end of this
+            // block, so that closing also waits until the clients have their replies.
             let mut confirm = pin!(confirm);
             if confirm.as_mut().await.unwrap_or(false) {
                 waiters.deliver(executed.replies, index);
@@ -607,7 +625,8 @@ impl WriteQueue {
     /// Applies the group-commit delay, if any.
     fn delay_batch(&self, state: &mut MutexGuard<'_, State>) {
         let waiting = state.lanes.writes();
-        // The writes of waiting transactions cannot join the batch.
+        // Do not delay the batch while transactions wait for the write lock. The delay would hold
+        // them up, and their writes cannot join the batch.
         let limit = (state.lanes.begins() == 0).then(|| state.delay.begin(waiting));
         let Some(limit) = limit.flatten() else {
             return;
@@ -644,7 +663,8 @@ pub fn served(reply: Reply, raft_index: Option<u64>, served_by: &str) -> SqlResp
 /// Extra wait for a write that has already executed when it times out. Its batch will end soon, and
 /// a definite outcome is worth the delay.
 const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
-/// After this time, the remaining writes of a pipeline go back to their sender, which retries them.
+/// Once a batch has run for this long, the remaining writes of its current pipeline fail as not
+/// committed, and their sender retries them.
 const PIPELINE_TIME_MAX: Duration = Duration::from_secs(1);
 /// The least time between a pending commit and the next batch.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);

@@ -102,7 +102,8 @@ pub enum Job {
         /// Receives the outcome.
         done: oneshot::Sender<SubmitResult>,
     },
-    /// Wake up, because the write connection must relieve SQLite's heap.
+    /// Wake up, because SQLite's heap is short of memory and the write connection must free its
+    /// caches.
     ReleaseMemory,
     /// Wake up, because a pending commit has been decided.
     Settle,
@@ -142,7 +143,8 @@ impl Job {
         }
     }
 
-    /// Keeps an import from invalidating the transaction of a mount.
+    /// Returns the job if it can run now. An import is postponed while the `SubmitLock` is held,
+    /// because its commit would invalidate the transaction that a mount is building.
     fn unless_postponed(self) -> Option<Self> {
         match &self {
             Self::Load { load, queue, .. } if matches!(load.kind, LoadKind::Import(_)) => {
@@ -287,7 +289,8 @@ impl<'a> WriterThread<'a> {
     }
 
     fn run(mut self, queue: &mpsc::Receiver<Job>) {
-        // After a panic, the thread's state is only dropped.
+        // `AssertUnwindSafe` is sound here: after a panic the thread runs no further job, and only
+        // closes the database.
         let done = catch_unwind(AssertUnwindSafe(|| {
             let done = self.serve(queue);
             self.prepare_close();
@@ -386,7 +389,8 @@ impl<'a> WriterThread<'a> {
         }
     }
 
-    /// A failed send means that the caller has stopped waiting, and is ignored.
+    /// Runs one job. Errors from sending to `done` are ignored, because they only mean that the
+    /// caller has stopped waiting.
     fn work(&mut self, job: Job) {
         self.storage.settle(job.wait());
         match job {
@@ -458,7 +462,9 @@ impl<'a> WriterThread<'a> {
         }
     }
 
-    /// Cleans up after an interrupted load. No load may hold the write lock.
+    /// Removes the pages that an interrupted load has appended beyond the size in the database
+    /// header. Must not be called while a load holds the write lock, because that load still needs
+    /// its appended pages.
     fn remove_trailing_pages(&mut self, queue: &WriteQueue) {
         if let Some(open) = self.storage.get_mut()
             && open.database.header_page_count() < open.database.page_count()
@@ -496,7 +502,8 @@ impl<'a> WriterThread<'a> {
                 self.write_lock
                     .begin(&mut self.storage, queue, leader, *begin);
             }
-            // The holder builds its pages on the published database.
+            // A mount or a load builds its pages on the published database, so all pending commits
+            // must be decided before it gets the lock.
             Some(Turn::Submit(leader, client, grantee)) => {
                 if !wallaby_mutants::is(Bug::LockGrantedEarly) {
                     self.storage.settle(Wait::FOR_ALL);
@@ -514,7 +521,8 @@ impl<'a> WriterThread<'a> {
     }
 
     fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
-        // The main file must be durable, because pages that already match there are not spooled.
+        // The spool of a snapshot omits the pages that already match the main file. Recovery takes
+        // those pages from the main file, so its pending syncs must complete first.
         self.checkpointer.wait_for_disk();
         self.storage.install(received)?;
         // The spool is kept until a checkpoint record covers the snapshot.
@@ -573,7 +581,8 @@ impl<'a> WriterThread<'a> {
         let health = self.health;
         gate_state.stop(health.failure().as_deref().unwrap_or(CLOSED));
         *health.disk.checkpoint_step.lock() = None;
-        // Each of these uses the main file, whose locks are lost when the database closes it.
+        // Pinned snapshots and the recorder thread both use the main file. They must finish before
+        // the database closes that file, because closing it releases the file's locks.
         self.pinned_snapshots.revoke();
         self.checkpointer.wait_for_disk();
         self.storage.close();
@@ -581,10 +590,13 @@ impl<'a> WriterThread<'a> {
     }
 }
 
-/// A batch that writes nothing leaves its replies with the newest pending commit, in two callbacks.
-/// Without a limit, they would accumulate for as long as that commit has no quorum.
+/// The number of callbacks on the newest pending commit at which the writer thread waits for all
+/// pending commits before it starts another batch. A batch that writes nothing adds two callbacks
+/// to that commit: one sends its replies, and one records its statistics. Without a limit, they
+/// would accumulate for as long as that commit has no quorum.
 const CALLBACKS_MAX: usize = 32;
-/// A transaction that changes more waits while the WAL is flooded.
+/// While the WAL is flooded, a transaction that changes more than this many bytes is deferred until
+/// the checkpoint has finished.
 const LARGE_BYTES: u64 = 8 << 20;
 const CLOSED: &str = "this node is closing its database";
 /// How soon the thread notices that an idle transaction was cancelled or has exceeded a limit.

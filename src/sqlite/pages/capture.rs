@@ -34,8 +34,9 @@ use crate::vfs::shim::Shim;
 
 /// The frame headers for which capacity is kept between transactions.
 const KEPT_HEADERS_MAX: usize = 64 * 1024;
-/// The buffer is kept between transactions, so it must be small. This size still makes each write
-/// to the file large.
+/// The most that the buffer holds in memory before it spills to the spool file. The memory stays
+/// allocated between transactions, so the limit must be small. It is still large enough for
+/// efficient writes to the file.
 const MEMORY_BYTES_MAX: usize = 4 << 20;
 /// The size of one read from the spool file.
 const READ_BYTES: usize = 64 * 1024;
@@ -74,7 +75,8 @@ impl Captured<'_> {
         self.is_load
     }
 
-    /// Returns whether the gate may leave the commit pending. Otherwise no commit is pending.
+    /// Returns whether the gate may leave the commit pending. If not, the commit is exclusive, and
+    /// no earlier commit is pending.
     #[must_use]
     pub const fn may_pend(&self) -> bool {
         self.may_pend
@@ -344,7 +346,9 @@ impl Frames {
             return Err(self.reject(FullReason::Deferred));
         }
         self.track_write(bytes, offset)?;
-        // A commit needs at least as much again. An open transaction thus never fills the disk.
+        // Leave at least as much disk space free as the buffer occupies. The commit needs that much
+        // to write the pages again, and the reserve keeps an open transaction from filling the
+        // disk.
         self.bytes.set_disk_reserve(end - self.begin);
         self.bytes
             .write_at(bytes, offset - self.begin)

@@ -243,8 +243,10 @@ impl Writer {
         set_up(connection, &guard, &options.limits)?;
         options.extensions.load(connection)?;
         guard.heap.set_writer();
-        // Only sorts that exceed the page cache have worker threads. The collation of an extension
-        // might not be thread-safe. Their memory and files would count for no database.
+        // SQLite uses worker threads only for sorts that exceed the page cache. They stay disabled
+        // if extensions are loaded, because an extension's collation might not be thread-safe. They
+        // also stay disabled if many databases share the heap, because the workers' memory and
+        // temporary files would not be charged to any database.
         if options.extensions.names().is_empty() && !options.limits.is_heap_shared {
             connection.pragma_update(None, "threads", SORTER_THREADS)?;
         }
@@ -259,7 +261,9 @@ impl Writer {
             executor.map(|executor| (executor, wallaby_pages::pragmas(connection)))
         })?;
         if options.limits.is_heap_shared {
-            // The schema was parsed before the account existed, and a follower never needs it.
+            // Free the parsed schema. SQLite parsed it before this connection's heap account
+            // existed, so its memory is not charged to that account. A follower never needs it, and
+            // a leader parses it again on first use.
             executor.shrink(connection)?;
         }
         executor.tracker = Tracker::new(&options.capture);
@@ -283,16 +287,18 @@ impl Writer {
         self.pragmas.clone()
     }
 
-    /// Verifies the pages that are read beside the write connection, which has its own check.
+    /// Sets the page verification for the read-only connection that the writer opens to see the
+    /// committed state. The write connection verifies its pages separately.
     pub fn set_page_check(&mut self, page_check: &Arc<PageCheck>) {
         self.executor.page_check = Some(Arc::clone(page_check));
     }
 
-    /// Records whether the connection waits for work, without a transaction. It then gives up its
-    /// caches if SQLite's heap needs them.
+    /// Records whether the connection is idle: waiting for work, with no transaction open. If no
+    /// transaction is open and SQLite's heap is short of memory, also frees the connection's
+    /// caches.
     pub fn set_idle(&mut self, connection: &Connection, is_idle: bool) {
         if self.executor.guard.heap.should_shrink() && connection.is_autocommit() {
-            // After a failure, the next shortage asks again.
+            // An error is harmless here: the next memory shortage triggers another attempt.
             let _ = self.executor.shrink(connection);
         }
         self.executor.guard.heap.set_idle(is_idle);
@@ -310,8 +316,9 @@ impl Writer {
         self.ran_out_of_space
     }
 
-    /// Sets whether the caller repeats a request that runs out of space. A large DELETE then keeps
-    /// its rows for the change feed, instead of becoming a reset.
+    /// Sets whether the caller will retry a request that runs out of space. If not, the writer
+    /// reruns a large DELETE without recording its rows, and the change feed gets a reset instead.
+    /// If so, the DELETE fails, and its retry can still record the rows.
     pub const fn set_expects_space(&mut self, expects_space: bool) {
         self.expects_space = expects_space;
     }
@@ -377,9 +384,10 @@ impl Writer {
         self.executor.control.parsed_schema = ParsedSchema::Changed;
     }
 
-    /// Whether `PRAGMA case_sensitive_like` has cost the connection its built-in LIKE, the only
-    /// one that uses indexes. The caller should then [move](Self::move_to) the writer before it
-    /// runs work without that pragma.
+    /// Whether `PRAGMA case_sensitive_like` has replaced the connection's built-in LIKE function,
+    /// which cannot be restored. Only the built-in one uses indexes, so the caller should
+    /// [move](Self::move_to) the writer to a new connection before it runs work without that
+    /// pragma.
     #[must_use]
     pub fn has_replaced_like(&self) -> bool {
         self.executor.settings.has_replaced_like.get()
@@ -440,8 +448,9 @@ impl Writer {
         {
             return end;
         }
-        // Deleting is the way out of a full disk. Without capture it needs no space for the rows,
-        // and SQLite can empty a table without changing its pages.
+        // A large DELETE must succeed on a full disk, because it is how a client frees space. Rerun
+        // the first request without change data capture: the deleted rows then need no space, and
+        // SQLite can empty a table without changing its pages.
         self.executor.tracker.is_suspended = true;
         let end = self.run_attempts(connection, batch.head(1));
         self.executor.tracker.is_suspended = false;
@@ -518,13 +527,17 @@ impl Writer {
         if let Err(failure) = self.executor.begin_write(connection) {
             return Attempt::Failed(failure);
         }
-        // In a rerun, each of many failing writes could abort the batch in turn.
+        // Simple writes omit their savepoint only in the first run, where a failure aborts the
+        // whole batch. A rerun uses savepoints, or each of many failing writes would cause another
+        // abort.
         if skips.is_empty() {
             self.executor.may_abort = MayAbort::Until(Instant::now() + self.batch_time_max);
         }
         let mut uncancellable = Vec::new();
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {
-            // SQLite would commit the pages that the trials have changed and then restored.
+            // A trial runs a transaction's statements only for their results, and then undoes them.
+            // If the batch has only trials, roll it back: COMMIT would still write the pages that
+            // they changed and restored.
             Ok(replies) if batch.head(replies.len()).has_only_trials() => {
                 let attempt = self.roll_back(connection, Attempt::Committed(replies));
                 self.executor.tracker.discard();

@@ -48,7 +48,9 @@ where
     let mut was_accepted = false;
     // Set once an attempt may have committed.
     let mut unknown_outcome = None;
-    // The vote for the silent leader that the request is waiting for.
+    // Set while the request waits for a leader that has gone silent but may only be stalled. Holds
+    // the Raft vote for that leader. If the vote changes, an election has begun, and the request is
+    // rejected (see `NoLeaderPolicy::Reject`).
     let mut awaited_vote = None;
     loop {
         let replica = slot.replica();
@@ -78,7 +80,8 @@ where
             Err(LeaderError::Rejected(error @ RequestError::ReplyNotCached(_))) => {
                 return Err(error);
             }
-            // No later attempt could learn the outcome either.
+            // Do not retry, even after an unknown outcome. The leader would deny every later
+            // attempt too, so none of them could learn whether the write has committed.
             Err(LeaderError::Rejected(error @ RequestError::NotPermitted(_))) => {
                 return Err(key.end(unknown_outcome.as_ref(), error));
             }
@@ -89,7 +92,9 @@ where
             }
             Err(_) => {}
         }
-        // A leader whose disk hangs returns the requests that it has held when it resigns.
+        // A leader whose disk hangs holds its requests until it resigns, and then returns them as
+        // `NotLeader`. An attempt that took longer than the election timeout therefore counts as
+        // accepted by the previous leader, so the request waits for the next one.
         let took = left.saturating_sub(deadline.saturating_duration_since(Instant::now()));
         was_accepted |= took > replica.group.consensus.election_timeout();
         let since = *leaderless_since.get_or_insert_with(Instant::now);

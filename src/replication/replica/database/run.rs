@@ -89,7 +89,8 @@ impl Database {
         let deadline = Instant::now() + request.timeout;
         let policy = match program.kind() {
             RequestKind::Query => NoLeaderPolicy::WaitBriefly,
-            // libSQL's clients do not try another node.
+            // A request with an idempotency key is safe to hold until a leader is elected. A
+            // session request waits too, because libSQL clients do not retry on another node.
             _ if request.key.is_some() || matches!(program, Program::Session(_)) => {
                 NoLeaderPolicy::Wait
             }

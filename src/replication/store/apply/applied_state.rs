@@ -75,8 +75,10 @@ impl AppliedLogState {
     /// Runs `change`, which must apply a single entry.
     pub fn change<T>(&mut self, change: impl FnOnce(&mut Self) -> T) -> T {
         let result = change(self);
-        // Staging always starts with a delta, so the current membership is still the one at the
-        // floor. A staged transaction that directly replaces another gets its own floor.
+        // The floor is the position just before the first staged chunk. The entry that starts
+        // staging is a delta and does not change the membership, so the current membership is also
+        // the one at the floor. If a new chunked transaction directly replaces the staged one and
+        // the floor moves, the membership is recorded again.
         self.floor = self.fence.stage.map(|stage| match self.floor.take() {
             Some((floor, membership)) if floor == stage.floor => (floor, membership),
             _ => (stage.floor, self.membership.clone()),

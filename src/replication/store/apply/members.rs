@@ -7,8 +7,9 @@ use parking_lot::Mutex;
 
 use wallaby_raft_log::{LeaderId, Member, Membership, Role, StoredMembership};
 
-/// A copy of Raft's membership and vote, for the parts that Raft itself is built from: its network
-/// and its state machine. It is empty until Raft starts, and then follows it with a short delay.
+/// A copy of Raft's membership and vote for the network layer and the state machine. Those are
+/// created before the Raft instance, so they cannot query it. The copy is empty until Raft starts,
+/// and then follows Raft's state with a short delay.
 #[derive(Clone, Default)]
 pub struct MembershipView(Arc<Mutex<KnownMembership>>);
 

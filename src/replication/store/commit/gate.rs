@@ -74,7 +74,8 @@ pub struct Origin {
     pub cluster: ClusterId,
     /// The Raft ID of this replica.
     pub node: u64,
-    /// Distinguishes this replica's entries from those of an earlier opening.
+    /// Distinguishes the entries that this replica has proposed since it was opened from those that
+    /// it proposed before it was last closed or restarted.
     pub epoch: u64,
 }
 
@@ -155,14 +156,17 @@ impl GateState {
         state.may_pend = false;
     }
 
-    /// Lets the commit of the open batch return before it is decided, unless it `has_settings`.
-    /// Later transactions read the settings from the committed record.
+    /// Allows COMMIT of the open batch to return before the quorum has decided it, unless the
+    /// commit changes settings (`has_settings`). A change of settings takes effect only when its
+    /// entry is applied, so a transaction that ran on top of the pending commit would use the old
+    /// settings.
     pub(crate) fn allow_pending(&self, has_settings: bool) {
         self.state.lock().may_pend = !has_settings || wallaby_mutants::is(Bug::SettingsChangePends);
     }
 
-    /// Lets the open batch be cancelled until its first commit is proposed. SQLite commits a VACUUM
-    /// by itself, so only the gate sees that moment.
+    /// Keeps the open batch cancellable until its first commit is proposed. A VACUUM commits inside
+    /// the statement, without a separate COMMIT, so only the gate can mark the request as
+    /// uncancellable at the right time.
     pub(crate) fn allow_cancellation(&self, cancel_token: CancelToken) {
         self.state.lock().cancel_token = Some(cancel_token);
     }
@@ -186,10 +190,12 @@ impl GateState {
         std::mem::take(&mut state.batch_outcome)
     }
 
-    /// Releases everyone who waits for a database that has failed or is closed. The outcome of the
-    /// open batch is unknown, whatever SQLite reports, and the applied state does not advance.
+    /// Ends all waits on a database that has failed or is closed: those of the open batch, the
+    /// in-flight proposals and the snapshot requests. The outcome of the open batch becomes
+    /// unknown, whatever SQLite reports, and the applied state does not advance.
     ///
-    /// A failure must be published first, or the state machine would take the batch as applied.
+    /// After a failure, the caller must record it in `Health` before this call. This call wakes the
+    /// state machine, which would otherwise treat a released commit as applied.
     pub(crate) fn stop(&self, cause: &str) {
         let mut state = self.state.lock();
         state.is_stopped = true;
@@ -203,7 +209,8 @@ impl GateState {
         self.in_flight.stop(cause);
     }
 
-    /// The size of the next delta, in pages and in rows that take the space of as many.
+    /// The size of the next delta in units of one page size: the changed pages, plus the space that
+    /// the rows recorded by change data capture occupy.
     fn units(&self, pages: usize, page_size: PageSize) -> u64 {
         pages as u64 + row_units(self.settings.capture.pending_bytes(), page_size)
     }
@@ -230,7 +237,8 @@ impl Gate for QuorumGate {
         let time = write_back_time(pages as u64 * u64::from(page_size.bytes()));
         self.health.host.expect_write_back(time);
         let ticket = self.gate_state.state.lock().ticket.clone();
-        // Without a batch, the commit is discarded.
+        // There is no ticket if no batch is open. The commit is then discarded anyway, so it needs
+        // no reservation.
         ticket.map_or(Ok(()), |ticket| {
             ticket.leadership.reserve(required, database_bytes)
         })
@@ -244,7 +252,9 @@ impl Gate for QuorumGate {
         let gate_state = &self.gate_state;
         let units = gate_state.units(pages, page_size);
         let units_max = units_per_chunk(page_size, gate_state.entry_bytes_max) / 2;
-        // Asking the voters for their disk space would delay the decided commits.
+        // If disk space is scarce, the reservation may block while the leader queries the voters,
+        // and no decided commit could be published meanwhile. Such a commit is therefore exclusive:
+        // it starts only after all pending commits are decided.
         let required = Reservation::of(units, page_size);
         let has_space = |ticket: &Ticket| ticket.leadership.has_ample_space(required);
         let state = gate_state.state.lock();
@@ -282,7 +292,9 @@ impl Gate for QuorumGate {
         let gate_state = &self.gate_state;
         gate_state.in_flight.pop_published(|proposal, position| {
             tracing::trace!(%position, "published a commit");
-            // A reply can leave before the writer thread has finished its job, and updated these.
+            // The reply to a pending commit can be sent before the writer thread finishes its
+            // current job and updates the statistics. Update them here, so that they include every
+            // commit that has been acknowledged.
             if !proposal.is_exclusive {
                 self.db_stats
                     .send_modify(|stats| stats.advance(&proposal.header, position));
@@ -361,7 +373,9 @@ impl GateState {
         let mut state = self.state.lock();
         state.sequence += 1;
         state.batch_outcome.update();
-        // A batch that reran after its base was dropped keeps some replies of its first run.
+        // Reject a batch that started on a pending commit that has since been discarded. If the
+        // batch was rerun after an abort, the rerun no longer saw that commit, but the batch keeps
+        // the errors recorded in its first run, which may depend on it.
         if state
             .batch_outcome
             .base
@@ -379,8 +393,9 @@ impl GateState {
         ))
     }
 
-    /// The position of the last commit, whether it is pending or applied. Fails if Raft does not
-    /// append the pending one, so that nothing is proposed on top of it.
+    /// The log position of the commit on which the next delta is based: the newest pending commit
+    /// or, if there is none, the last applied one. Fails if Raft has rejected the pending commit,
+    /// so that nothing is proposed on top of it.
     fn base(&self, ticket: &Ticket) -> Result<Option<Position>, &'static str> {
         let applied = self.applied_state.positions();
         let Some(newest) = self.in_flight.newest() else {
@@ -416,7 +431,8 @@ impl GateState {
     ) -> Option<PendingDecision> {
         let sequence = split.header.sequence;
         let chunks = self.proposer.begin(sequence, ticket);
-        // A load must also succeed on a follower that cannot read its old pages.
+        // A load sends full page images instead of patches. A patch needs the old version of its
+        // page, and a load must succeed even on a follower whose old pages are corrupt.
         let has_patches = !transaction.is_load();
         // Without a snapshot, the chunks merely have full page images.
         let base = has_patches.then(|| transaction.snapshot().ok()).flatten();

@@ -31,7 +31,7 @@ use wallaby_wal::{DeltaHeader, Position};
 /// How far a chunked proposal has come.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum ChunkedPhase {
-    /// No node shows the transaction yet.
+    /// The proposal is not decided, and the transaction is not visible on any node yet.
     Undecided,
     /// The writer is publishing or dropping it. Only this node's readers may already see it.
     Decided,
@@ -67,7 +67,8 @@ pub(crate) enum Event {
 pub struct InFlight {
     state: Mutex<State>,
     changed: Condvar,
-    /// Tells the writer thread of a decision while it does not wait for one.
+    /// Wakes the writer thread with a `Job::Settle` if a proposal is decided while that thread is
+    /// not waiting on `changed`.
     notify_writer: Box<dyn Fn() + Send + Sync>,
     counters: Arc<Counters<NodeCounter>>,
 }
@@ -95,13 +96,14 @@ impl Entry {
         matches!(self.outcome, Some(ProposalOutcome::Discard(_)))
     }
 
-    /// Tells those who wait for the proposal, once it has left the queue.
+    /// Resolves the proposal's promise. Call this after the entry has been removed from the queue.
     fn resolve(self, outcome: &ProposalOutcome) {
         self.proposal.promise.resolve(outcome);
     }
 }
 
-/// The side of Raft, and of everything else that runs beside the writer thread.
+/// The methods for the state machine, the proposer and other tasks that run concurrently with the
+/// writer thread.
 impl InFlight {
     pub(crate) fn new(
         counters: &Arc<Counters<NodeCounter>>,
@@ -208,7 +210,8 @@ impl InFlight {
     }
 }
 
-/// The side of the writer thread, and of the publisher that stands in for it during a statement.
+/// The methods for the writer thread. While that thread runs a statement, the `Publisher` may call
+/// them from another thread to publish decided commits.
 impl InFlight {
     /// Adds a proposal, and returns `false` instead if its predecessor has been discarded.
     pub(crate) fn push(&self, proposal: Proposal, keys: Vec<u128>) -> bool {
@@ -297,8 +300,8 @@ impl InFlight {
         }
     }
 
-    /// Removes the released proposal, whose pages readers can now see. `apply` runs before any
-    /// other thread learns of that.
+    /// Removes the oldest proposal, which has been released and whose pages readers can now see.
+    /// `apply` runs first, before the state machine is notified and the promise is resolved.
     pub(crate) fn pop_published(&self, apply: impl FnOnce(&Proposal, Position)) {
         let state = self.state.lock();
         let Some(Entry {

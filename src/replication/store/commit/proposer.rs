@@ -103,7 +103,8 @@ impl Proposer {
             proposer.conclude(sequence, &ticket, outcome);
         });
         let proposal = leadership.propose(leader, chunk, outcome);
-        // This waits only for the runtime, if the group was quiet or the queue of Raft is full.
+        // This does not wait for the entry to commit. It blocks only if Raft's request queue is
+        // full, or if the group has been idle and Raft's leader lease must be renewed first.
         let proposed = self.tasks.runtime().block_on(proposal);
         if let Err(fatal) = proposed {
             self.reject(sequence, &format!("Raft has stopped: {fatal}"));
@@ -127,7 +128,10 @@ impl Proposer {
             DeltaHeader::peek(&payload.0).is_some_and(|found| id(&found) == id(header))
         };
         loop {
-            // Read first: the entry of a released proposal is in the log.
+            // Check this before reading the log. A proposal is released only after its entry is in
+            // the log, so if it is no longer waiting, the read below cannot miss an entry that has
+            // committed. In the other order, the entry could be appended and released between the
+            // two steps, and would be reported as rejected.
             let may_follow = self.in_flight.is_waiting(header.sequence)
                 && ticket.leadership.is_leader(ticket.leader);
             let entries = self.log.read_blocking(first, u64::MAX, usize::MAX).ok()?;
@@ -175,7 +179,9 @@ impl Proposer {
                 if let Err(fatal) = proposal.await {
                     return self.reject(sequence, &format!("Raft has stopped: {fatal}"));
                 }
-                // If Raft has stopped, the outcome reports that too. The first chunk is never
+                // Wait until Raft has appended or rejected the chunk, so that a chunk rejected for
+                // an expired lease is retried before the next one is proposed. The wait also ends
+                // if Raft has stopped, which `outcome` then reports. The first chunk is never
                 // retried, so it skips the wait.
                 if !is_first {
                     leadership.wait_handled().await;

@@ -66,7 +66,8 @@ impl Stages {
         self.counts.all()
     }
 
-    /// Records a commit that the leader has just published. Its batch is traced if it has a start.
+    /// Records a commit that the leader has just published. `started` is the start time of its
+    /// batch if that batch is traced, and `None` otherwise.
     pub(crate) fn record_commit(&self, at: Position, proposed: Instant, started: Option<Instant>) {
         let now = Instant::now();
         self.count(Stage::Applied);

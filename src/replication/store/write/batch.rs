@@ -81,7 +81,8 @@ impl LockRequest {
 pub struct Begin {
     /// The transaction's first steps under the lock.
     pub job: TransactionJob,
-    /// For a demoted transaction, its levels and the last data entry in its snapshot.
+    /// Set if the transaction was demoted to a read connection and now wants to write: its open
+    /// savepoints, and the position of the last data entry in its snapshot.
     pub resumed: Option<(Savepoints, Position)>,
     /// Limits the transaction's pauses once it has the lock.
     pub timer: HoldTimer,
@@ -89,7 +90,7 @@ pub struct Begin {
 
 /// Requests that share one SQLite transaction, as far as its time budget allows.
 pub(crate) struct WriteBatch {
-    /// The only leadership under which they can commit.
+    /// The leader ID under which the batch started. Raft rejects its commit under any other.
     pub(crate) leader: LeaderId,
     /// The requests that have no outcome yet.
     pub(crate) requests: Vec<Pending>,
@@ -181,8 +182,8 @@ impl WriteBatch {
     }
 
     /// Responds to the requests whose idempotency key is in the reply cache, and removes them.
-    /// Returns how many of the others can run now: the second request with some key, and all after
-    /// it, must wait until the first one is decided.
+    /// Returns how many of the remaining requests can run now. If two requests have the same key,
+    /// the second one and all requests after it must wait until the first one is decided.
     pub(crate) fn reply_from_cache(&mut self, reply_cache: &ReplyCache) -> usize {
         let mut ready = 0;
         let mut is_repeated = false;
@@ -205,10 +206,12 @@ impl WriteBatch {
                 && !is_repeated
                 && let Err(error) = reply_cache.check_open(segment)
             {
-                // A request that has just received its cached reply keeps it.
+                // `respond` delivers only the first result, so this error does not replace a cached
+                // reply that was sent above.
                 request.waiter.respond(Ok((Reply::failed(error), None)));
             }
-            // This includes a request that was told that the outcome of its batch is unknown.
+            // Remove every request that has a result. That includes a request that has already been
+            // told that the outcome of its batch is unknown.
             let is_pending = !request.waiter.has_result();
             ready += usize::from(is_pending && !is_repeated);
             is_pending
@@ -216,7 +219,8 @@ impl WriteBatch {
         ready
     }
 
-    /// Removes the first request and those that must commit after it.
+    /// Removes the first request, together with the later requests of its pipeline, which must not
+    /// commit before it.
     pub(crate) fn take_pipeline(&mut self) -> Vec<Pending> {
         let mut pipelines = self
             .requests

@@ -50,8 +50,10 @@ impl Usage {
     }
 }
 
-/// Chooses the client that must give up a part of an exhausted resource, so that `newcomer` can
-/// have `amount` of it. There is none if `newcomer` would then hold as much as any other.
+/// Chooses the client whose requests are evicted from an exhausted resource, so that `newcomer` can
+/// have `amount` of it: the largest holder among the clients of the user that holds the most.
+/// `amount` counts as already held by `newcomer`. Returns `None` if that makes `newcomer` itself
+/// the largest holder.
 pub(crate) fn largest_holder(
     holdings: impl Iterator<Item = (ClientKey, usize)>,
     newcomer: ClientKey,
@@ -63,7 +65,7 @@ pub(crate) fn largest_holder(
         *users.entry(client.user).or_default() += held;
         *clients.entry(client).or_default() += held;
     }
-    // The newcomer loses a tie.
+    // In a tie, the newcomer counts as the largest holder, so no other client is evicted.
     let (user, _) = users
         .into_iter()
         .max_by_key(|(user, held)| (*held, *user == newcomer.user))?;
@@ -74,9 +76,11 @@ pub(crate) fn largest_holder(
     (client != newcomer).then_some(client)
 }
 
-/// Short, so that a client that has yielded to many others is served again within its timeout.
+/// The half-life of recorded usage. It is short, so that a client whose usage ranks it behind many
+/// others is served again before its requests time out.
 const HALF_LIFE: Duration = Duration::from_secs(2);
-/// About the usage of a client that has the writer all the time, in short turns.
+/// The cap on recorded usage. A client that occupies the writer continuously in short turns
+/// converges to about this value, so one long turn cannot rank a client far behind that.
 const USAGE_MAX: Duration = Duration::from_secs(3);
 const USAGE_MIN: Duration = Duration::from_millis(1);
 const DECAY_INTERVAL: Duration = Duration::from_millis(100);

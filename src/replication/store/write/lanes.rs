@@ -15,8 +15,8 @@ use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::memory::pool::Permit;
 use wallaby_runtime::requests::LeaderError;
 
-/// Requests that were submitted together, and that commit in order. Usually there is only one, and
-/// there is never none.
+/// Requests that were submitted together, and that commit in order. A pipeline is never empty, and
+/// usually has a single request.
 pub(super) type Pipeline = Vec<Pending>;
 
 #[derive(Default)]
@@ -170,7 +170,8 @@ impl Lanes {
         requests
     }
 
-    /// Drops the requests of clients that have gone. They stay queued while the writer is busy.
+    /// Drops the cancelled requests. Cancelling does not remove a request from its lane, so such
+    /// requests hold queue capacity for as long as the writer is busy.
     pub(super) fn remove_cancelled(&mut self) {
         for lane in self.lanes.values_mut() {
             lane.writes.retain(|write| !is_cancelled(write));

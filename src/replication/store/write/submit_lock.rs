@@ -1,7 +1,10 @@
 //! The write lock of a mount or a load: a turn of the write queue that lasts until it is returned.
 //!
-//! The writer thread is free meanwhile, so checkpoints continue. The lock only prevents conflicts.
-//! Safety comes from the base of each transaction, which the writer thread and the fence check.
+//! The writer thread is not blocked while the lock is held, so checkpoints continue. The lock only
+//! keeps other writes from invalidating the holder's transaction, and correctness does not depend
+//! on it. The writer thread rejects a mount's transaction unless it was built on the latest commit,
+//! and the last step of a load unless it produces the hash of the loaded file. The fence then
+//! rejects the delta if another commit comes first.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,7 +21,7 @@ use wallaby_runtime::requests::LeaderError;
 /// Keeps all other writes out until it is dropped.
 pub struct SubmitLock {
     pub(crate) queue: Arc<WriteQueue>,
-    /// The only leadership under which the holder can commit.
+    /// The leader ID under which the lock was granted. The holder cannot commit under any other.
     pub leader: LeaderId,
     /// Notified once another writer waits.
     pub wanted: Arc<Notify>,
@@ -33,7 +36,8 @@ pub type Grantee = oneshot::Sender<Result<SubmitLock, LeaderError>>;
 pub(super) struct SubmitTurn {
     wanted: Arc<Notify>,
     wanted_since: Option<Instant>,
-    /// Imports bypass the lanes, and wait here.
+    /// The import jobs that arrived while the lock was held. Imports go directly to the writer
+    /// thread instead of through the lanes, so they wait here until the lock is dropped.
     postponed: Vec<Job>,
 }
 
@@ -48,11 +52,13 @@ impl WriteQueue {
     /// Queues a request for the lock. Returns whether other writes are ahead of it.
     pub fn lock_for_submit(self: &Arc<Self>, client: ClientKey, grantee: Grantee) -> bool {
         let mut state = self.state.lock();
-        // A mount that reconnects leaves a request behind each time.
+        // Each time a waiting mount reconnects, its previous request stays queued as cancelled.
+        // Remove those requests so that they do not accumulate.
         state.lanes.remove_cancelled();
         let is_contended = state.is_scheduled;
         drop(state);
-        // The numbers of mounts and loads have limits of their own.
+        // The limit on waiting transactions does not apply here, because the numbers of mounts and
+        // loads are limited elsewhere.
         self.request_lock(LockRequest::Submit(client, grantee), usize::MAX);
         is_contended
     }
@@ -62,7 +68,8 @@ impl WriteQueue {
         let mut state = self.state.lock();
         let wanted = Arc::clone(&state.submit_turn.insert(SubmitTurn::default()).wanted);
         self.schedule(state);
-        // If the grantee has gone, this ends the turn.
+        // If the receiver has been dropped, the send fails and drops the `SubmitLock`, which ends
+        // the turn.
         drop(grantee.send(Ok(SubmitLock {
             queue: Arc::clone(self),
             leader,
@@ -87,7 +94,8 @@ impl Drop for SubmitLock {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
         let turn = state.submit_turn.take().unwrap_or_default();
-        // A mount keeps a lock that no writer wants, and is not charged for that time.
+        // A mount may keep the lock while no other write needs it. Its client is charged only from
+        // the time at which another write began to wait.
         let since = turn.wanted_since.unwrap_or_else(Instant::now);
         state.lanes.release(self.client, since);
         drop(state);

@@ -17,8 +17,9 @@ pub(super) fn close_batch<'a>(
     client: impl Fn(usize) -> Option<&'a Client>,
 ) -> BatchOutcome {
     let changes = open.writer.take_schema_changes();
-    // The audit log needs the outcome. A definition that changed nothing is not exclusive, so its
-    // batch may still be pending.
+    // The audit log needs the outcome of the commit. A schema change is normally an exclusive
+    // commit, which is decided by now. A DDL statement that changed nothing does not make the
+    // commit exclusive, so its batch may still be pending.
     if !changes.recorded.is_empty() {
         open.database.settle(Wait::FOR_ALL);
     }
@@ -48,7 +49,8 @@ pub(super) fn close_batch<'a>(
 pub(super) fn record(client: Option<&Client>, kind: AuditKind, action: &str, batch: &BatchOutcome) {
     let outcome = match (batch.committed, &batch.discarded) {
         (Some(_), None) => "committed",
-        // The next leader may commit the entry, but cannot know who sent it.
+        // Log the action although its outcome is unknown. The next leader may commit the entry, but
+        // cannot log it, because it does not know which client sent it.
         (Some(_), Some(_)) | (None, Some(Discard::Unknown(_))) => "unknown",
         (None, Some(Discard::NotCommitted(_)) | None) => return,
     };

@@ -26,7 +26,8 @@ use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
 
-/// The error is a corrupt page that a transaction has read before it proposed anything.
+/// The result of one attempt to run a transaction. `Err` means that it read a corrupt page before
+/// it proposed anything, so it can safely run again once the page is repaired.
 type Attempt = Result<Executed, CorruptPage>;
 
 /// Runs batches and loads on the write connection, and commits them through the gate.
@@ -61,12 +62,15 @@ impl<'a> BatchRunner<'a> {
     ) -> Vec<Pending> {
         let mut deferred = Vec::new();
         defer_large(storage, is_flooded);
-        // The reply cache learns of a key only when its commit is decided.
+        // A key enters the reply cache only when its commit is applied. If a request repeats the
+        // key of a pending commit, wait for that commit, or the request would run twice.
         if self.in_flight.has_key(batch.key_ids()) {
             storage.settle(Wait::FOR_ALL);
         }
         while let ready @ 1.. = batch.reply_from_cache(self.reply_cache) {
-            // A request with a VACUUM commits in several steps, so it cannot be tried first.
+            // Other requests run, and are rolled back and deferred if they turn out to be large. A
+            // request with a VACUUM commits in several steps and cannot be rolled back as a whole,
+            // so it is deferred without running.
             if is_flooded && batch.requests[0].runs_alone {
                 deferred.extend(batch.take_pipeline());
                 continue;
@@ -78,7 +82,9 @@ impl<'a> BatchRunner<'a> {
                 let ticket = queue.ticket(batch.leader, waiters_of(requests));
                 self.try_batch(open, ticket, requests)
             });
-            // The other requests may depend on the outcome, by their keys or by their order.
+            // Wait for the outcome before the rest of the batch runs. A remaining request may
+            // repeat an idempotency key of this transaction, or follow one of its writes in a
+            // pipeline.
             if executed.replies.len() < batch.requests.len() {
                 storage.settle(Wait::FOR_ALL);
                 executed.outcome.update();
@@ -98,8 +104,9 @@ impl<'a> BatchRunner<'a> {
         deferred
     }
 
-    /// Gives a database without tables the `auto_vacuum` with which a request begins. That is a
-    /// commit of its own, which changes no data, so the request stays atomic and safe to retry.
+    /// If the database has no tables and a request starts with `PRAGMA auto_vacuum`, applies that
+    /// mode before the batch runs. This needs a VACUUM, and therefore a separate commit. That
+    /// commit changes no data, so the request itself stays atomic and safe to retry.
     fn prepare_new_database(
         &self,
         storage: &mut Storage<'_>,
@@ -220,7 +227,8 @@ impl<'a> BatchRunner<'a> {
                 replies: vec![reply],
                 outcome: Outcome::NothingWritten,
             },
-            // An operator's restore has no client.
+            // Blocking writes affects only the loads of clients. A restore that an operator has
+            // configured has no client, so it still runs.
             _ if load.source.upload.tenant().blocks_writes()
                 && ticket.waiters.0[0].client.is_some() =>
             {
@@ -333,8 +341,9 @@ impl<'a> BatchRunner<'a> {
     }
 }
 
-/// Whether the key of a request must be committed even if the request has changed nothing, because
-/// it could change something when retried.
+/// Whether the idempotency key of a request must be committed even if the request has changed
+/// nothing. Without the key in the reply cache, a retry would run again on a later state of the
+/// database, and might then change something.
 fn has_lasting_key(request: &Pending) -> bool {
     let ends_transaction =
         request.program.replay().is_some() && !wallaby_mutants::is(Bug::ConflictNotStored);

@@ -63,7 +63,7 @@ pub(super) struct WriteLock<'a> {
 /// The transaction that holds the write lock.
 struct WriteLockHolder {
     transaction: Arc<Transaction>,
-    /// The only leadership under which the transaction can commit.
+    /// The leader ID under which the transaction got the lock. It cannot commit under any other.
     leader: LeaderId,
     queue: Arc<WriteQueue>,
     /// The newest commit that was pending when it got the lock.
@@ -80,7 +80,8 @@ impl WriteLockHolder {
     }
 }
 
-/// How far the end of a transaction has come.
+/// The outcome of a transaction that has ended: either final, or a pending commit that the quorum
+/// has yet to decide.
 enum End {
     Final(Ending),
     Pending(Promise),
@@ -105,8 +106,9 @@ impl<'a> WriteLock<'a> {
         self.holder.is_some()
     }
 
-    /// Enforces the limits after a pause in which the transaction has kept others waiting for
-    /// `blocked`.
+    /// Checks the transaction that holds the write lock between its requests, and releases the
+    /// lock, rolls back or demotes the transaction as necessary. `blocked` is how long other writes
+    /// have waited since the last call, or `None` if no write was waiting.
     pub(super) fn supervise(&mut self, storage: &mut Storage<'_>, blocked: Option<Duration>) {
         let Some(holder) = &mut self.holder else {
             return;
@@ -179,7 +181,8 @@ impl<'a> WriteLock<'a> {
         };
         let state = job.segment.state;
         let transaction = Arc::clone(&job.guard.transaction);
-        // The two checks below see only published commits.
+        // The check for an outdated snapshot and the reply cache lookup below see only published
+        // commits. Wait for the pending commits if they could change either result.
         if begin.resumed.is_some() || self.in_flight.has_key([transaction.id.commit_key().id]) {
             open.database.settle(Wait::FOR_ALL);
         }
@@ -272,7 +275,9 @@ impl<'a> WriteLock<'a> {
         let fits = progress.result_bytes <= REPLY_BYTES_MAX && !self.reply_cache.is_half_full();
         let results = fits.then(|| progress.clone().into());
         let replies: Vec<_> = std::iter::once(Reply::default()).chain(results).collect();
-        // The ID was chosen at BEGIN, which may not have been traced, so the mark is another key.
+        // A commit is traced if one of its keys is marked as traced. The commit key is the
+        // transaction ID, which was chosen at BEGIN and may lack that mark, so a traced COMMIT adds
+        // a separate, marked key.
         let is_traced = job.is_traced && !self.reply_cache.is_half_full();
         let mark = (is_traced.then(|| id.commit_key().traced()), &replies[0]);
         let cached = keys.into_iter().zip(&replies).chain([mark]);
@@ -284,7 +289,9 @@ impl<'a> WriteLock<'a> {
         let committed = open
             .database
             .execute(|sql| open.writer.commit_interactive(sql));
-        // Without a commit of its own, nothing else holds back the transaction's last results.
+        // Unused metadata means that the transaction wrote nothing, so it has no commit for its
+        // last results to wait for. Apply the page rule instead: wait for the pending commits whose
+        // pages it has read.
         if gate_state.has_metadata() {
             open.database.wait_for_reads();
         }
@@ -358,6 +365,8 @@ fn outdated(state: SessionState) -> Progress {
 }
 
 pub(super) const LEADER_CHANGED: &str = "the leader changed or lost its quorum";
-/// A transaction is demoted after this fraction of the idle timeout: one second by default. A
-/// demoted transaction can rarely write again, so a stall of a busy client must not suffice.
+/// A transaction is demoted once its pause has blocked other writes for the idle timeout divided by
+/// this number: one second by default. A demoted transaction can write again only if nothing has
+/// committed since, which is rare. The pause must therefore be longer than a brief stall of an
+/// active client.
 const DEMOTIONS_PER_IDLE_TIMEOUT: u32 = 5;

@@ -47,7 +47,8 @@ pub struct LoadStep {
     pub pages: SubmittedPages,
     /// The size of the database file afterwards.
     pub page_count: PageCount,
-    /// For the switch, the hash of the whole file. `None` if the step only appends trailing pages.
+    /// The hash of the whole file if this is the last step (the switch), which replaces page 1 and
+    /// makes the loaded database visible. `None` if the step only appends trailing pages.
     pub final_hash: Option<DatabaseHash>,
     /// Held until the outcome is decided, even if the client disconnects.
     pub _lock: Arc<SubmitLock>,

@@ -64,7 +64,8 @@ struct Worker {
 #[derive(Default)]
 struct RecorderQueue {
     work: VecDeque<Work>,
-    /// Whether a thread will look at the queue again before it exits.
+    /// Whether a recorder thread is running and will check the queue again before it exits. If not,
+    /// `submit` must start a new thread.
     is_served: bool,
 }
 
@@ -147,8 +148,9 @@ impl Worker {
         self.health.disk.calls.attach_thread();
         let _span = self.health.enter_span();
         while let Some(work) = self.next() {
-            // The replica must have failed before `Recorder::wait` returns, or the writer thread
-            // would take the record as durable.
+            // Record a panic as a failure of the replica before this thread exits. Otherwise
+            // `Recorder::wait` would return normally, and the writer thread would assume that the
+            // checkpoint record is durable.
             if catch_unwind(AssertUnwindSafe(|| self.work(work))).is_err() {
                 let cause = "the recorder thread has panicked".to_owned();
                 self.health.fail(cause);

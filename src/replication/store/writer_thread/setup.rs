@@ -20,7 +20,9 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_sql::{ReadersOptions, WriterOptions};
 
-/// Lives on the writer thread's stack. Only constructors take it, to borrow what their type uses.
+/// The shared state and the options of the writer thread. The value lives on that thread's stack.
+/// It is passed only to the constructors of the thread's components, and each borrows just the
+/// fields that it uses.
 pub(crate) struct WriterSetup {
     pub(crate) commit_hint: Arc<parking_lot::Mutex<CommitHint>>,
     pub(crate) in_flight: Arc<InFlight>,

@@ -66,7 +66,7 @@ impl Open {
 }
 
 impl<'a> Storage<'a> {
-    /// Opens the database if it exists, which is if it has `hashes`.
+    /// Opens the database if `hashes` is given. `None` means that it has not been created yet.
     pub(super) fn new(
         setup: &'a WriterSetup,
         lock: StartLock,
@@ -125,8 +125,10 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Gives the next work a new connection, if the old one is bloated, or if an earlier request
-    /// has changed it for good and `is_case_sensitive` says that the work would not do the same.
+    /// Replaces the write connection before the next batch or transaction, in two cases. The first
+    /// is that a large transaction has left memory that only a new connection frees. The second is
+    /// that an earlier `PRAGMA case_sensitive_like` has permanently replaced the connection's
+    /// built-in LIKE, and the next work does not use that pragma, according to `is_case_sensitive`.
     pub(super) fn renew_connection(&mut self, is_case_sensitive: impl FnOnce() -> bool) {
         let options = self.writer_options;
         if let Some(open) = self.get_mut()
@@ -145,7 +147,8 @@ impl<'a> Storage<'a> {
             let pages = open.database.page_count();
             let page_size = open.database.page_size();
             self.disk_space.claim_growth(pages, page_size);
-            // No publisher runs between SQL calls, so the database agrees with its data position.
+            // Another thread can publish a commit only while the writer thread runs SQL. It is not
+            // running SQL now, so this position matches the page count and the hash below.
             let data = self.applied_state.positions().data;
             self.watch_senders.db_stats.send_replace(DatabaseStats {
                 wal_bytes: open.wal_bytes(),
@@ -183,7 +186,8 @@ impl<'a> Storage<'a> {
             if self.health.failure().is_none()
                 && let Err(error) = close(database).map_err(Error::from)
             {
-                // A full disk has its own check, and the next opening recovers as after a crash.
+                // A full disk does not fail the replica here. A separate health check reports it,
+                // and the next open recovers the database as after a crash.
                 if error.is_disk_full() {
                     tracing::warn!(%error, "the database is not marked as cleanly closed");
                 } else {
@@ -194,9 +198,11 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Saves the data before a deleted database file closes. Other replicas are no reason to skip
-    /// that, because the same mistake may have deleted their files too. A failed replica without
-    /// peers waits for the space, until its slot closes.
+    /// If the database file has been deleted while open, copies its data to the rescue directory
+    /// before closing the file loses it. This is done even if other replicas exist, because the
+    /// same mistake may have deleted their files too. If the disk is full and this is a failed
+    /// replica without peers, the copy is retried until it succeeds or the replica's slot is
+    /// closed.
     fn rescue_deleted_files(&self) {
         let Some(page_check) = self.repairs.page_check() else {
             return;

@@ -1,8 +1,10 @@
 //! Commits the pages that a mount has submitted. They pass the gate like those of a batch.
 //!
-//! A mount that loses its connection submits the transaction again. The outcome of the earlier
-//! attempt is decided by then: that attempt kept the write lock until it ended, or belongs to a
-//! term before one in which this leader has applied an entry. The reply cache has that outcome.
+//! A mount that loses its connection submits the transaction again. By the time the retry runs, the
+//! earlier attempt is decided, for one of two reasons. Under the same leader, that attempt kept the
+//! write lock until it ended. After a leader change, the new leader has applied an entry of its own
+//! term, and therefore every committed entry of earlier terms. So the earlier attempt has committed
+//! if its key is in the reply cache, and otherwise never will.
 
 use std::sync::Arc;
 
@@ -27,7 +29,9 @@ pub struct Submit {
     pub mount: MountId,
     /// Its sequence number, its base and its expected result.
     pub submission: Submission,
-    /// Even after an error, only the writer thread can tell that no earlier attempt has committed.
+    /// The pages, or the reason why they were rejected on arrival. A rejected transaction still
+    /// goes to the writer thread, because it may be a retry of an attempt that has committed, and
+    /// only the writer thread can rule that out.
     pub pages: Result<SubmittedPages, Rejection>,
     /// Held until the outcome is decided, even if the mount disconnects.
     pub lock: Arc<SubmitLock>,
@@ -94,7 +98,9 @@ impl<'a> SubmitRunner<'a> {
         let lock = submit.lock;
         let key = IdempotencyKey::of_mount(submit.mount, submission.sequence);
         let gate_state = self.gate_state;
-        // Read first: a commit is in the reply cache before it counts as applied.
+        // Read the position before the reply cache. A commit enters the reply cache before the
+        // applied position advances, so if `latest` includes an earlier attempt, the lookup finds
+        // it. In the other order, that attempt could be reported as a conflict.
         let latest = self.applied_state.positions().data;
         if let CacheLookup::Hit(_, index) = self.reply_cache.lookup(key)
             && !wallaby_mutants::is(Bug::MountRetryNotResolved)
@@ -105,7 +111,8 @@ impl<'a> SubmitRunner<'a> {
         let Some(open) = storage.get_mut().filter(|_| is_leader) else {
             return Ok(None);
         };
-        // The fence accepts the delta only on the state that has these settings.
+        // These settings cannot become stale before the commit. Settings change only with a commit,
+        // and the fence rejects this delta if another commit comes first.
         let settings = self.settings.get();
         let holder = Some(submit.mount.0);
         let is_lost = |epoch| settings.mount_lease != MountLease { epoch, holder };

@@ -20,7 +20,8 @@ pub struct DatabaseStats {
     pub wal_bytes: u64,
     /// The number of pages, or 0 before the database exists.
     pub page_count: u32,
-    /// The same without the trailing pages of a load.
+    /// The number of pages according to the database header. Unlike `page_count`, this excludes the
+    /// pages that an unfinished load has appended.
     pub header_page_count: u32,
     /// The size of a page in bytes, or 0 before the database exists.
     pub page_size: u32,
@@ -82,7 +83,8 @@ pub struct Watches {
     pub db_stats: watch::Receiver<DatabaseStats>,
     /// Publishes commits while the writer thread runs SQL. Set once the database exists.
     pub(crate) publisher: Arc<OnceLock<Publisher>>,
-    /// The running load holds the value, so none outlives it.
+    /// A weak reference. The running load owns the value, so the progress disappears when the load
+    /// ends.
     load_progress: Arc<Mutex<Weak<LoadProgress>>>,
 }
 
@@ -93,7 +95,8 @@ impl Watches {
         self.readers.get().ok_or_else(missing)
     }
 
-    /// Whether a load is appending pages, or has been interrupted at that.
+    /// Whether the database has pages beyond the size in its header. A load is then appending
+    /// pages, or was interrupted while it did so.
     pub fn has_trailing_pages(&self) -> bool {
         let db_stats = *self.db_stats.borrow();
         db_stats.header_page_count < db_stats.page_count

@@ -38,7 +38,8 @@ pub(crate) struct PendingCommits {
     /// The number of commits at the end that the gate has discarded. They stay until the next
     /// transaction starts, so that the database never changes under an open one.
     dropped: usize,
-    /// The number of commits up to the newest one from which SQLite has read a page.
+    /// The length of the prefix of `commits` that ends with the newest commit from which SQLite has
+    /// read a page, or 0 if it has read none.
     read: usize,
 }
 
@@ -48,7 +49,9 @@ impl PendingCommits {
         self.commits.len() - self.dropped
     }
 
-    /// The number of those that SQL depends on, by what it has read since [`Self::forget_reads`].
+    /// The number of undecided commits that must be published before the results of SQL may be
+    /// sent: all up to the newest one from which SQLite has read a page since
+    /// [`Self::forget_reads`].
     pub(crate) fn undecided_and_read(&self) -> usize {
         self.read.min(self.undecided())
     }
@@ -102,7 +105,8 @@ impl PendingCommits {
 
     /// Records that SQLite has read a page.
     pub(crate) fn mark_read(&mut self, page: PageNumber) {
-        // Every transaction reads page 1, in which a pending commit changes only counters.
+        // Page 1 is exempt. Every transaction reads it, so counting it would make nearly every
+        // result wait, and a pending commit changes only the counters in its header.
         if page != PageNumber::FIRST
             && let Some((offset, _)) = self.find(page)
             && !wallaby_mutants::is(Bug::PendingReadUnmarked)

@@ -49,11 +49,12 @@ pub(crate) struct Workspace {
     /// Whether a commit was dropped since [`Self::take_dropped`].
     has_dropped: Cell<bool>,
     has_write_lock: Cell<bool>,
-    /// Held from a proposal until SQLite has finished its COMMIT, which must not fail any more.
+    /// Set from the proposal of a commit until SQLite has finished its COMMIT. It lifts the heap
+    /// limit, because a COMMIT that has been proposed must not fail for lack of memory.
     committing: Cell<Option<HeapLimitExemption>>,
 }
 
-/// What the database asks of its workspace.
+/// The methods that `Database` and the other Rust callers use.
 impl Workspace {
     pub(crate) fn new(shim: Rc<Shim>, frames: Frames) -> Rc<Self> {
         Rc::new(Self {
@@ -118,7 +119,9 @@ impl Workspace {
         self.has_dropped.take()
     }
 
-    /// Starts to record which pending commits SQL reads. SQLite's cache would hide such reads.
+    /// Starts to record from which pending commits SQL reads pages. A read from SQLite's page cache
+    /// does not reach the VFS and would go unrecorded, so the next transaction drops that cache if
+    /// any commit is pending.
     pub(crate) fn track_reads(&self) {
         self.pending.borrow_mut().forget_reads();
         if self.has_pending() && !wallaby_mutants::is(Bug::PendingPageCached) {
@@ -134,7 +137,9 @@ impl Workspace {
         self.settle(Wait::until_at_most(unread));
     }
 
-    /// Notes that the published database is about to change past the connection.
+    /// Prepares for a change to the published database that bypasses the write connection, such as
+    /// an injection. SQLite cannot detect that change, so its next transaction must drop the page
+    /// cache.
     pub(crate) fn invalidate(&self) {
         self.pending.borrow_mut().remove_dropped();
         self.must_drop_cache.set(true);
@@ -152,7 +157,8 @@ impl Workspace {
         if u64::from(pages) * frame_bytes(page_size) > bytes_max {
             return Err(FullReason::TooLarge { bytes_max });
         }
-        // The check may have to ask the other nodes.
+        // The space check may block while it queries the other nodes, and no commit could be
+        // published meanwhile. Wait for the pending commits first.
         self.settle(Wait::FOR_ALL);
         let checked = self.shim.with_writer(|writer| {
             let page_count = PageCount(pages_min);
@@ -169,7 +175,7 @@ impl Workspace {
     }
 }
 
-/// What SQLite asks of the workspace.
+/// The handlers for SQLite's VFS calls on the main file, the WAL and the WAL-index.
 impl Workspace {
     /// The size of the main file in bytes.
     pub(crate) fn main_bytes(&self) -> u64 {
@@ -211,8 +217,10 @@ impl Workspace {
             let read = frames.read(bytes, offset);
             return read.map_err(|_| ResultCode::IOERR_READ);
         }
-        // A query that outlasts a COMMIT still looks for that commit in the WAL. Anything shorter
-        // than a page is a checksum, which nothing verifies.
+        // A query that is still open after a COMMIT keeps reading that commit's frames from the
+        // WAL, but the buffer has been cleared. Serve such a page from the main file, which now
+        // includes the commit. A read shorter than a page is for a checksum, which nothing
+        // verifies, so it returns zeros.
         match self.index.page_of(frames.frame_at(offset)) {
             _ if bytes.len() < self.page_size.len() => Ok(()),
             Some(page) => self.read_main(bytes, page.offset(self.page_size)),
@@ -226,7 +234,8 @@ impl Workspace {
             return Err(ResultCode::READONLY);
         }
         let mut frames = self.frames.borrow_mut();
-        // The size limit also applies before the commit, which may never come.
+        // Check the database size limit on every frame, using its page number. Otherwise a
+        // transaction that never commits could grow beyond the limit unchecked.
         if bytes.len() == FRAME_HEADER_BYTES {
             let page = PageCount(word(bytes, 0));
             let checked = self.shim.check_size(Some(self.page_count()), page);
@@ -245,7 +254,8 @@ impl Workspace {
         let Some(commit) = frames.commit_frame() else {
             return Ok(());
         };
-        // A panic must not unwind through SQLite. The latch keeps its leftovers from being used.
+        // A panic must not unwind through SQLite. After a panic the database is latched, so no
+        // later write uses the state that the panic may have left inconsistent.
         let decision = catch_unwind(AssertUnwindSafe(|| self.commit(&frames, commit)));
         frames.clear();
         match decision {
@@ -265,7 +275,9 @@ impl Workspace {
         }
     }
 
-    /// Handles the acquisition of a read lock, which starts a transaction unless one is writing.
+    /// Handles the acquisition of a read lock. Unless the connection holds the write lock, this is
+    /// the start of a transaction, and so the point at which discarded commits and a stale page
+    /// cache can safely be dropped.
     pub(crate) fn read_lock_taken(&self) {
         if self.has_write_lock.get() {
             return;
@@ -367,7 +379,8 @@ impl Workspace {
         Ok(decision)
     }
 
-    /// Whether a transaction has a page, and every page that it adds. No other can be replicated.
+    /// Whether a transaction has written at least one page, and every page by which it grows the
+    /// database. Injection rejects any other transaction, so it could not be replicated.
     fn has_all_pages(&self, last: &LastImages, page_count: PageCount) -> bool {
         let old = self.page_count();
         let is_added = |page: &&PageNumber| !old.contains(**page);
@@ -385,7 +398,8 @@ impl Workspace {
         is_complete
     }
 
-    /// Returns the memory for the pages of a transaction, or `None` if its commit is exclusive.
+    /// Decides whether the commit may be pending. If so, returns the heap charge for keeping its
+    /// pages in memory until it is published. Returns `None` if the commit must be exclusive.
     fn admit_as_pending(
         &self,
         frames: &Frames,

@@ -36,7 +36,8 @@ pub(crate) struct WorkspaceFile {
     shared: Box<SharedWorkspace>,
 }
 
-/// A workspace that its publisher may be using.
+/// A workspace with the lock of its publisher. The publisher may use the workspace from another
+/// thread, so every access through this handle takes that lock.
 #[derive(Clone)]
 struct SharedWorkspace(Rc<Workspace>, Publisher);
 
@@ -60,13 +61,15 @@ struct LentWorkspace(Rc<Workspace>);
 // clones and drops the `Rc` without the lock, which is sound because the publisher does neither.
 unsafe impl Send for LentWorkspace {}
 
-/// Long enough to get the lock between two reads of a scan.
+/// How long the publisher waits for its lock. The writer thread releases the lock after each VFS
+/// call, so this is long enough to get it between two page reads of a table scan.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(5);
 
 impl Publisher {
     /// Carries out the decisions on the pending commits, and may block on the disk. Does nothing
-    /// unless the database is in [`execute`](crate::Database::execute), or if the writer thread
-    /// stays in the workspace. It may be waiting there for the caller's next decision.
+    /// unless the database is in [`execute`](crate::Database::execute). Also gives up if the writer
+    /// thread holds the lock for longer than `LOCK_TIMEOUT`: that thread may be waiting inside a
+    /// VFS call for the caller's next decision, so waiting for it could deadlock.
     pub fn publish_decided(&self) {
         if let Some(lent) = self.0.try_lock_for(LOCK_TIMEOUT)
             && let Some(LentWorkspace(workspace)) = &*lent
@@ -288,8 +291,8 @@ unsafe extern "C" fn file_size(file: File, size: *mut i64) -> c_int {
     }
 }
 
-/// Denies locks above SHARED. SQLite would then leave WAL mode on request, or delete the real WAL
-/// on close, because it has the same name.
+/// Denies locks above SHARED. With an exclusive lock, SQLite could leave WAL mode on request, and
+/// would delete its WAL on close. That would delete the real WAL, which has the same name.
 extern "C" fn lock(_: File, level: c_int) -> c_int {
     if level > sqlite::SQLITE_LOCK_SHARED {
         sqlite::SQLITE_BUSY

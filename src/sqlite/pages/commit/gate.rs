@@ -104,7 +104,7 @@ impl Wait {
     pub const NEVER: Self = Self::until_at_most(usize::MAX);
     /// Until no commit is pending.
     pub const FOR_ALL: Self = Self::until_at_most(0);
-    /// Until one more commit may be pending.
+    /// Until fewer than the maximum number of commits are pending, so that another can be added.
     pub const FOR_CAPACITY: Self = Self::until_at_most(PENDING_COMMITS_MAX - 1);
 
     /// Until no commit is pending, or until `deadline`.

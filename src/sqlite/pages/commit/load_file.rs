@@ -54,7 +54,9 @@ impl LoadFile {
         let page_count = header_page_count(&first_page, file_page_count);
         // Connections reload their schema only if the cookie changes.
         let cookie = match old_first_page {
-            // A restore into a new database keeps the archived hash.
+            // A database with cookie 0 has never had a schema, so any other value is a change. Keep
+            // the file's own cookie, so that a restore into a new database has the same hash as the
+            // archive.
             Some(old) if word(old, SCHEMA_COOKIE) == 0 => word(&first_page, SCHEMA_COOKIE).max(1),
             Some(old) => word(old, SCHEMA_COOKIE).wrapping_add(1),
             None => u32::from_be_bytes(crate::vfs::ffi::randomness()),
@@ -82,8 +84,7 @@ impl LoadFile {
         self.page_count
     }
 
-    /// The pages that a database of `end` pages has beyond one of `start`, except for the lock-byte
-    /// page.
+    /// The page numbers from `start + 1` to `end` inclusive, except for the lock-byte page.
     pub fn pages_between(
         &self,
         start: PageCount,

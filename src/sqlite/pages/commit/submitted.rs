@@ -25,7 +25,7 @@ use crate::vfs::shim::Shim;
 /// Why submitted pages were not proposed. The message is meant for the user of the mount.
 #[derive(Debug, thiserror::Error)]
 pub enum SubmitError {
-    /// No SQLite transaction on this database has such pages.
+    /// The pages are invalid: no SQLite transaction on this database could have produced them.
     #[error("{0}; restart the mount, and report a bug if this happens again")]
     InvalidPages(Error),
     /// The nodes could not use the database with this header.
@@ -91,7 +91,8 @@ impl SubmittedPages {
         checked.map_err(SubmitError::InvalidPages)?;
         let frame = self.frame_count() + 1;
         let offset = frame_offset(frame, self.frames.page_size);
-        // The frame header only keeps the layout. Injection computes the real one.
+        // Write zeros as the frame header, only to keep the offsets of the WAL format. Injection
+        // computes the real header.
         self.write(&[0; FRAME_HEADER_BYTES], offset)?;
         self.write(image, offset + FRAME_HEADER_BYTES as u64)?;
         self.last.pages.push(page);
@@ -166,7 +167,9 @@ impl SubmittedPages {
             let what = "the database ends with the lock-byte page";
             return Err(Error::change(what, page_size.lock_byte_page()));
         }
-        // The current header is valid, and stays so for as long as its page count does.
+        // A transaction without page 1 keeps the current header, which stays valid only if the page
+        // count is unchanged. The exception is a load that appends trailing pages, which the header
+        // deliberately does not count.
         let is_trailing = self.is_load && page_count > before.page_count();
         if self.header.is_none() && page_count != before.page_count() && !is_trailing {
             let what = "the page count changes but the database header does not";

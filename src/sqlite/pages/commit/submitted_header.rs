@@ -1,8 +1,8 @@
 //! Validation of the database header in a submitted page 1.
 //!
-//! A node can open, copy and replace a database with any b-trees and any schema, but not with any
-//! header (`lockBtree` and `sqlite3InitOne` in SQLite). Fields that are not checked here can only
-//! make statements fail. `genesis.rs` shows the layout.
+//! Invalid b-trees or an invalid schema do not keep a node from opening, copying or replacing a
+//! database, but an invalid header does (`lockBtree` and `sqlite3InitOne` in SQLite). Fields that
+//! are not checked here can only make statements fail. `genesis.rs` shows the layout.
 
 use wallaby_wal::{PageCount, PageSize};
 

@@ -25,8 +25,9 @@ impl Storage<'_> {
                 let before = first_hash(earlier, delta)?;
                 let mut injected = inject_delta(&mut open.database, delta, earlier);
                 while let Err(wallaby_pages::Error::CorruptPage(first)) = injected {
-                    // The peers overwrite the base pages at their next checkpoint, so the corrupt
-                    // ones are fetched together, instead of one after each sync.
+                    // The delta's patches need the old versions of their pages, which the peers
+                    // overwrite at their next checkpoint. Fetch all corrupt ones at once: with one
+                    // repair and one sync per page, the later pages might be gone by then.
                     let mut corrupt = corrupt_bases(&open.database, delta, earlier)?;
                     if !corrupt.contains(&first) {
                         corrupt.push(first);
@@ -36,7 +37,8 @@ impl Storage<'_> {
                     }
                     injected = inject_delta(&mut open.database, delta, earlier);
                 }
-                // Only the in-memory page hashes may be wrong, so recompute them and retry.
+                // The pages may be correct, and only their hashes in memory wrong. Recompute the
+                // hashes from disk, and retry if they then match the hash that the delta expects.
                 if matches!(injected, Err(wallaby_pages::Error::HashMismatch { .. }))
                     && open.database.hash() != before
                     && open.database.rehash(before)?
@@ -70,7 +72,8 @@ impl Storage<'_> {
         let membership = state.materialized_membership().clone();
         let encoded = encode_membership(&membership);
         let lock = self.take_lock()?;
-        // The checkpoint record of the new database covers the entry's settings.
+        // Make the entry's settings durable first. The new database's checkpoint record covers this
+        // entry, so recovery will not replay it.
         self.settings.sync()?;
         let create = || wallaby_pages::create(&lock, &image, position, Some(position), &encoded);
         let hashes = disk_call(DiskTarget::Database, create)?;
@@ -89,8 +92,10 @@ impl Storage<'_> {
 
     /// Installs a snapshot: first makes the spool durable, then writes its pages to the database.
     ///
-    /// An open database gets the pages through its WAL, so that readers continue. If that third
-    /// copy does not fit, the replica is reopened, and recovery writes them to the main file.
+    /// An open database gets the pages through its WAL, so that readers can continue. That needs
+    /// disk space for a third copy of the pages, besides the spool and the main file. If the space
+    /// is lacking, the replica is reopened, and recovery writes the pages directly to the main
+    /// file.
     pub(in super::super) fn install(&mut self, received: ReceivedSnapshot) -> Result<(), Error> {
         let dir = self.options.data_dir.clone();
         let now = match &self.state {
