@@ -213,7 +213,7 @@ impl MemoryLimit {
 
     /// The password hashes that are being computed. One check always runs.
     #[must_use]
-    pub fn password_checks_bytes(self) -> u64 {
+    pub(crate) fn password_checks_bytes(self) -> u64 {
         self.part(48, 40 << 20) as u64
     }
 
@@ -225,7 +225,7 @@ impl MemoryLimit {
 
     /// The most recent log entries.
     #[must_use]
-    pub fn log_cache_bytes(self) -> usize {
+    pub(crate) fn log_cache_bytes(self) -> usize {
         self.part(96, 16 << 20)
     }
 

@@ -53,7 +53,7 @@ impl VersionRange {
 
     /// The highest version that is in both ranges.
     #[must_use]
-    pub fn negotiate(self, other: Self) -> Option<ProtocolVersion> {
+    pub(crate) fn negotiate(self, other: Self) -> Option<ProtocolVersion> {
         let version = self.newest.min(other.newest);
         (version >= self.oldest().max(other.oldest())).then_some(ProtocolVersion(version))
     }

@@ -157,7 +157,7 @@ impl Program {
 
     /// Whether all that the program writes is rolled back.
     #[must_use]
-    pub fn is_trial(&self) -> bool {
+    pub(crate) fn is_trial(&self) -> bool {
         self.replay()
             .is_some_and(|replay| replay.mode == ReplayMode::Trial)
     }

@@ -220,7 +220,7 @@ impl Pipeline {
 
     /// Whether the last request closes the stream, so that the response has no baton.
     #[must_use]
-    pub fn closes_stream(&self) -> bool {
+    pub(crate) fn closes_stream(&self) -> bool {
         let last = self.requests.last();
         last.is_some_and(|request| request.kind == RequestType::Close)
     }

@@ -205,7 +205,7 @@ impl Parameters {
 
     /// Returns the format in `errors`.
     #[must_use]
-    pub fn error_format(&self) -> ErrorFormat {
+    pub(crate) fn error_format(&self) -> ErrorFormat {
         match self.text("errors") {
             Some("v1" | "V1") => ErrorFormat::V1,
             Some("v2" | "V2") => ErrorFormat::V2,
