@@ -27,7 +27,8 @@ use wallaby_runtime::requests::session::{TransactionHandle, TransactionId};
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::{
-    ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment, StepError, Stop,
+    CancelToken, ErrorCode, HeldReader, ReadResult, ReplayMode, Reply, Savepoints, Segment,
+    StepError, Stop,
 };
 use wallaby_store::apply::applied_state::AppliedStateTracker;
 use wallaby_store::commit::in_flight::InFlight;
@@ -306,18 +307,10 @@ impl TransactionService {
             if let Ok(result) = tokio::time::timeout(wait, finished).await {
                 break result;
             }
-            let error = if !cancel_token.has_started() || cancel_token.is_uncancellable() {
-                locked(wait)
-            } else if transaction.holds_write_lock() && self.in_flight.is_active() {
-                lost(&format!(
-                    "an earlier commit did not get its quorum within {wait:.1?}"
-                ))
-            } else {
-                // Only the age limit applies to running statements.
-                continue;
-            };
-            transaction.abort(error);
-            break None;
+            if let Some(error) = self.timeout_error(&transaction, &cancel_token, wait) {
+                transaction.abort(error);
+                break None;
+            }
         };
         match (result, transaction.ending()) {
             (Some(Err(error)), _) => {
@@ -335,6 +328,22 @@ impl TransactionService {
             }
             (None, None) => Err(in_doubt().into()),
         }
+    }
+
+    /// The error for a segment that has no result after `wait`. Returns `None` while its statements
+    /// run, because only the age limit of the transaction applies to them.
+    fn timeout_error(
+        &self,
+        transaction: &Transaction,
+        cancel_token: &CancelToken,
+        wait: Duration,
+    ) -> Option<StepError> {
+        if !cancel_token.has_started() || cancel_token.is_uncancellable() {
+            return Some(locked(wait));
+        }
+        let is_held = transaction.holds_write_lock() && self.in_flight.is_active();
+        let reason = format!("an earlier commit did not get its quorum within {wait:.1?}");
+        is_held.then(|| lost(&reason))
     }
 
     /// The log index of a transaction whose commit was traced.

@@ -631,7 +631,7 @@ async fn open(
     match (Host::open(options.clone()).await, flipped) {
         // A rebuild moves the log's directory aside, but the simulated disk is not in it.
         (Err(Log(wallaby_raft_log::log::LogError::IdentityMismatch { .. })), Some(disk)) => {
-            disk.clear()
+            disk.clear();
         }
         // The same, if the flip has hit the header that holds the identity.
         (Err(Log(wallaby_raft_log::log::LogError::Corrupt { .. })), Some(disk))

@@ -177,12 +177,7 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
         cluster.use_binary(binary);
         for (node, address) in addresses.iter().enumerate() {
             databases::wait_asleep(&mut cluster, &sleepy);
-            for host in &addresses {
-                let stop = format!("-stop=node{}", node + 1);
-                let gate = process::run(&["status", &stop, "-wait-seconds=60", "-host", host]);
-                let printed = String::from_utf8_lossy(&gate.stdout);
-                assert!(gate.status.success(), "{printed}");
-            }
+            wait_may_stop(&addresses, node);
             replace_and_lead(&mut cluster, node);
             for host in addresses.iter().filter(|_| has_new_formats && node < 2) {
                 assert!(!finalize(host).status.success(), "the versions are mixed");
@@ -219,6 +214,16 @@ fn upgrade_and_downgrade_lose_no_write_by_hand() {
     cluster.assert_healthy_logs();
     // A rebuild would hide that one version cannot read the files of the other.
     assert!((0..3).all(|node| !cluster.log_text(node).contains("new Raft ID")));
+}
+
+/// Waits until the status of every host allows `node` to be stopped.
+fn wait_may_stop(hosts: &[String], node: usize) {
+    for host in hosts {
+        let stop = format!("-stop=node{}", node + 1);
+        let gate = process::run(&["status", &stop, "-wait-seconds=60", "-host", host]);
+        let printed = String::from_utf8_lossy(&gate.stdout);
+        assert!(gate.status.success(), "{printed}");
+    }
 }
 
 fn finalize(host: &str) -> Output {

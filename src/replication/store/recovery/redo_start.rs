@@ -53,7 +53,7 @@ impl RedoStart {
         if !redo.hashes_match() {
             match redo.repair_hashes(pages_changed_since(log, record)?) {
                 Err(wallaby_pages::Error::HashMismatch { .. }) if is_changed => {
-                    is_consistent = false
+                    is_consistent = false;
                 }
                 repaired => repaired?,
             }

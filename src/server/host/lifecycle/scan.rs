@@ -15,6 +15,7 @@ use crate::catalog::store::CatalogStore;
 use crate::peers::messages::Purpose;
 use crate::peers::nodes::Nodes;
 use crate::record::{DatabaseRecord, GroupKey};
+use wallaby_replica::files::REJOINED;
 use wallaby_replica::{Database, ScrubError, ScrubMode};
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::tasks::blocking::blocking;
@@ -37,10 +38,7 @@ pub(crate) async fn scan(
         // A copy that still replays its log does not list every replica that this node needs.
         let mut has_caught_up =
             is_confirmed || timeout(REFRESH_TIMEOUT, catalog.refresh()).await == Ok(Ok(()));
-        let marker = default
-            .config()
-            .data_dir
-            .join(wallaby_replica::files::REJOINED);
+        let marker = default.config().data_dir.join(REJOINED);
         let rejoined = blocking(|| Some(marker).filter(|marker| marker.exists())).await;
         if rejoined.is_some() {
             is_confirmed = false;
