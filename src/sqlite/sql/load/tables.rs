@@ -16,7 +16,7 @@ use crate::statement::Executor;
 use crate::statement::control::ParsedSchema;
 use crate::text::tokens;
 
-/// Selected tables of a SQLite file that passed [`validate`](crate::load::validate()).
+/// Selected tables of a SQLite file that passed [`validate`](crate::validate()).
 #[derive(Debug)]
 pub struct Tables {
     path: PathBuf,
