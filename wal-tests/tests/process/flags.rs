@@ -97,16 +97,14 @@ fn help_lists_every_flag_with_its_default() {
     let help = String::from_utf8(process::run(&["-help"]).stdout).unwrap();
     let serve = String::from_utf8(process::run(&["serve", "-help"]).stdout).unwrap();
     assert!(help.contains("serve"));
-    let words: Vec<&str> = serve.split_whitespace().collect();
+    // Descriptions are indented further, and can name other flags.
+    let entries: Vec<&str> = serve.split("\n      --").collect();
     for flag in flags() {
         let named = format!("--{}", flag.name);
-        let named_with = format!("{named}[=");
-        let own = |word: &&str| **word == named || word.starts_with(&named_with);
-        let begin = words.iter().position(own);
-        let begin = begin.unwrap_or_else(|| panic!("the help lacks {named}"));
-        let rest = &words[begin + 1..];
-        let end = rest.iter().position(|word| word.starts_with("--"));
-        let text = rest[..end.unwrap_or(rest.len())].join(" ");
+        let is_own = |entry: &&&str| entry.split([' ', '[', '\n']).next() == Some(&flag.name);
+        let entry = entries.iter().find(is_own);
+        let entry = entry.unwrap_or_else(|| panic!("the help lacks {named}"));
+        let text = entry.split_whitespace().collect::<Vec<_>>().join(" ");
         let shown = text.split("[default: ").nth(1);
         let shown = shown.and_then(|rest| rest.split(']').next());
         assert_eq!(shown, flag.default.as_deref(), "{named}: {text}");

@@ -110,7 +110,8 @@ fn flags_page_lists_exactly_the_flags_of_serve() {
     let help = String::from_utf8(process::run(&["serve", "-help"]).stdout).unwrap();
     let defined: BTreeSet<&str> = help
         .lines()
-        .filter_map(|line| line.trim_start().strip_prefix("--"))
+        // Descriptions are indented further, and their lines can start with a flag too.
+        .filter_map(|line| line.strip_prefix("      --"))
         .filter_map(|line| line.split([' ', '[']).next())
         .collect();
     let flags = page("flags");
