@@ -719,7 +719,7 @@ fn log_is_purged_for_a_transaction_that_needs_its_space() {
 #[test]
 fn retained_changes_are_purged_for_a_transaction_that_needs_their_space() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &FLAGS);
-    let Some(_disk) = Disk::mount(cluster.data_dir(0), 160 << 20) else {
+    let Some(_disk) = Disk::mount(cluster.data_dir(0), 176 << 20) else {
         return;
     };
     cluster.start_all(&Formation::Join);
@@ -734,7 +734,8 @@ fn retained_changes_are_purged_for_a_transaction_that_needs_their_space() {
     }
     // Only checkpointed entries can be purged, and automatic checkpoints follow sampled free space.
     assert_eq!(client.post(&address, "/reap", "", b"").unwrap().status, 200);
-    // This fits only without most of the 46 MiB of log that are retained.
+    // This needs 125 MiB. At most 101 are free with the 46 MiB of retained log. Without them, 132
+    // are free if the checkpoint has kept the WAL file for reuse, and otherwise 148.
     execute(&LARGE_INSERT.replace("30", "15"));
     assert_eq!(rows(&cluster, 0), 20);
 }
