@@ -125,17 +125,15 @@ const fn row(
     }
 }
 
-const IGNORED_HEADING: &str = "Ignored, for compatibility with rqlited and earlier releases";
+const IGNORED_HEADING: &str = "Ignored, for compatibility with rqlited";
 
 const PROFILES: &str = "there is no Go runtime to profile; use perf or a similar profiler";
 
 #[rustfmt::skip]
-static COMPAT_FLAGS: [CompatFlag; 8] = [
+static COMPAT_FLAGS: [CompatFlag; 7] = [
     row("compress-snap-transport", "false", Kind::Switch,
         "a lagging node receives only the pages that differ"),
     row("cpu-profile", "", Kind::Text, PROFILES),
-    row("libsql-redirect", "false", Kind::Switch,
-        "clients kept the address of a failed leader; every node forwards to the current one"),
     row("mem-profile", "", Kind::Text, PROFILES),
     row("raft-apply-timeout", "10s", Kind::Duration,
         "each request sets its own timeout with the `timeout` parameter"),

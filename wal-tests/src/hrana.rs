@@ -18,8 +18,6 @@ use crate::client::{BODY_BYTES_MAX, never_sent};
 pub struct Stream {
     /// The baton for the next request. `None` opens a new stream.
     pub baton: Option<String>,
-    /// The `base_url` of the last response. This client does not follow it.
-    pub base_url: Option<String>,
     authorization: Option<String>,
     /// The query string of every request, including the `?`.
     query: String,
@@ -107,7 +105,6 @@ impl Stream {
     pub fn new() -> Self {
         Self {
             baton: None,
-            base_url: None,
             authorization: None,
             query: String::new(),
             agent: agent(Duration::from_secs(90)),
@@ -250,7 +247,6 @@ impl Stream {
 
     fn continue_from(&mut self, response: &Value) {
         self.baton = response["baton"].as_str().map(str::to_owned);
-        self.base_url = response["base_url"].as_str().map(str::to_owned);
     }
 }
 

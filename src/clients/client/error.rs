@@ -283,9 +283,6 @@ pub enum UsageError {
     /// `members finalize` was given a node.
     #[error("an upgrade is finalized for the whole cluster; omit the node")]
     UnexpectedNode,
-    /// This URL has no endpoint `/finalize`.
-    #[error("{0} or its leader cannot finalize; upgrade all nodes first, and name no database")]
-    CannotFinalize(String),
     /// The named node is not in the cluster.
     #[error("{name:?} is not a member of the cluster; the members are {}", members.join(", "))]
     UnknownMember {

@@ -78,7 +78,6 @@ pub(crate) fn guard_default(
     tables: Option<&[String]>,
 ) -> Result<(), ClientError> {
     if flags.database_name()?.is_none() && !matches!(existing(cluster, tables), Ok(None)) {
-        // A node of 0.4 would reject an unknown parameter.
         cluster.add_header("x-wallaby-implicit", "true");
     }
     Ok(())

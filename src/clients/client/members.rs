@@ -1,7 +1,7 @@
 //! `wallaby members`: lists and changes the cluster membership.
 
 use serde_json::{Value, json};
-use ureq::http::{Method, StatusCode};
+use ureq::http::Method;
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -102,13 +102,7 @@ fn finalize(cluster: &Cluster, flags: &MembersFlags) -> Result<(), ClientError> 
         flags.yes,
         "No node will be able to return to the previous release.",
     )?;
-    match cluster.send_json(Method::POST, "/finalize", &json!({})) {
-        Err(ClientError::Rejected {
-            status: StatusCode::NOT_FOUND,
-            ..
-        }) => Err(UsageError::CannotFinalize(cluster.node()).into()),
-        sent => sent,
-    }?;
+    cluster.send_json(Method::POST, "/finalize", &json!({}))?;
     report("The upgrade is finalized.", &json!({ "finalized": true }));
     Ok(())
 }

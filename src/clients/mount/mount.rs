@@ -177,7 +177,7 @@ impl MountSetup {
             let (description, record) = &found[index];
             // A WAL may have turned out to have no tables.
             binding.check_tables(database, description, has_loaded, &self.config)?;
-            binding.save(database, description, record.clone(), has_loaded)?;
+            binding.save(database, record.clone(), has_loaded)?;
             while has_loaded && !database.files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);
             }

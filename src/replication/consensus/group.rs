@@ -371,7 +371,7 @@ async fn follow_cluster_version(
     health: Arc<Health>,
 ) {
     let version = ClusterVersion::CURRENT;
-    let raised = settings.wait_for(|settings| settings.cluster_version == version);
+    let raised = settings.wait_for(|settings| settings.cluster_version == Some(version));
     if raised.await.is_err() {
         return;
     }

@@ -9,9 +9,9 @@
 //!   has its last commit. If not, the replica keeps its data, and an operator chooses a history.
 //!
 //! The leader answers from its log, or else from its [`VersionVector`](wallaby_wal::VersionVector).
-//! Release 0.4 keeps no vector. A leader that runs or has run 0.4 may not know, and is then
-//! followed. The empty file `diverged-CLUSTER` therefore preserves a finding, until a leader has
-//! the commit.
+//! The vector has a gap where commits were salvaged from a WAL. A leader that cannot tell for that
+//! reason is followed. The empty file `diverged-CLUSTER` therefore preserves a finding, until a
+//! leader has the commit.
 //!
 //! No rule can protect an entry that the replica does not know to be committed.
 
@@ -44,8 +44,8 @@ use wallaby_store::apply::hash_chain::HashChain;
 use wallaby_store::data_dir::identity::write_durably;
 use wallaby_store::open::Store;
 use wallaby_store::settings::SettingsStore;
-use wallaby_transport::{Endpoint, Peer, PeerReplica, ProtocolVersion};
-use wallaby_wal::{ClusterVersion, DeltaHeader};
+use wallaby_transport::{Endpoint, Peer, PeerReplica};
+use wallaby_wal::DeltaHeader;
 
 /// Asks a voter for the last entry of its log. The response is `None` if the voter cannot stand for
 /// election, so that other voters do not wait for it.
@@ -158,9 +158,8 @@ impl RollbackGuard {
             .map(|voter| self.peer(voter.raft_id, &voter.raft_addr));
         // A named group skips the voters that are not connected. Otherwise one node that is down
         // would delay the first election of every named database that wakes.
-        let peers = peers
-            .filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats())
-            .filter(|peer| can_answer(peer.version()));
+        let peers =
+            peers.filter(|peer| peer.remote().is_some() || !self.consensus.shares_heartbeats());
         let may_be_longer = peers.map(|peer| async move {
             match call(&peer, &LogEndRequest, CALL_TIMEOUT).await {
                 Ok(end) => end.map(LogId::from) > self.log.last().map(log_id_of),
@@ -188,13 +187,11 @@ impl RollbackGuard {
     /// follow it.
     pub(crate) async fn compare_with(&self, sender: &PeerReplica, leader: Vote) -> bool {
         // The vote is read last, so that it is no older than the term that decided the commit.
-        let commit = self
-            .last_commit()
-            .filter(|_| can_answer(sender.host.version));
+        let commit = self.last_commit();
         let applied = self.applied_state.positions().applied;
         let may_be_deposed = self.log.vote().map(|own| own.leader_id) > Some(leader.leader_id);
         if let Some((mut commit, applied)) = commit.zip(applied) {
-            // Release 0.4 has recorded the process only in the entry.
+            // The vector may already have a later commit of the same process in place of this one.
             if commit.process.is_none() {
                 let entry = self.read(LogId::from(commit.id).index).await;
                 commit.process = entry.as_ref().and_then(header_of).map(|it| it.process());
@@ -369,11 +366,6 @@ fn header_of(entry: &Entry) -> Option<DeltaHeader> {
         EntryPayload::Normal(payload) => DeltaHeader::peek(&payload.0),
         EntryPayload::Blank | EntryPayload::Membership(_) => None,
     }
-}
-
-/// Release 0.4 knows neither request.
-fn can_answer(peer: ProtocolVersion) -> bool {
-    peer >= ProtocolVersion::required_by(ClusterVersion::V0_5)
 }
 
 const CAUSE: &str = "The node and its leader have different histories, so the node does not \

@@ -72,8 +72,11 @@ impl Genesis {
         let defines_cluster = self.options.membership == MembershipPolicy::SelfManaged;
         let awaits_restore = defines_cluster && restore.is_restore_requested().await;
         let mut settings = Settings::genesis(origin.cluster, awaits_restore);
-        if defines_cluster && self.consensus.outdated_member().is_none() {
-            settings.cluster_version = ClusterVersion::CURRENT;
+        if defines_cluster {
+            settings.cluster_version = Some(match self.consensus.outdated_member() {
+                Some(_) => ClusterVersion::OLDEST,
+                None => ClusterVersion::CURRENT,
+            });
             settings.identity = Some(origin.cluster);
         }
         let page_size = self.options.page_size;

@@ -35,7 +35,7 @@ use wallaby_consensus::cluster::lost_quorum;
 use wallaby_consensus::group::RaftGroup;
 use wallaby_consensus::members::progress::MembersProgress;
 use wallaby_raft_log::log::Log;
-use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy};
+use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::Check;
@@ -197,13 +197,10 @@ impl HealthMonitor {
     }
 
     fn upgrade_note(&self) -> Option<String> {
-        let has_version = self.options.membership == MembershipPolicy::SelfManaged
-            && self.watches.database_bytes() > 0;
-        let version = self.settings.get().cluster_version;
-        (has_version && version < ClusterVersion::CURRENT).then(|| NOT_FINALIZED.to_owned())
+        let version = self.settings.get().cluster_version?;
+        (version < ClusterVersion::CURRENT).then(|| NOT_FINALIZED.to_owned())
     }
 }
 
-const NOT_FINALIZED: &str = "The upgrade is not finalized: a node can still return to 0.4.0, and a \
-    new or wiped one needs space for two copies of a database. When all nodes are upgraded, run \
-    `wallaby members finalize`.";
+const NOT_FINALIZED: &str = "The upgrade is not finalized: a node can still return to the previous \
+    release. When all nodes are upgraded, run `wallaby members finalize`.";

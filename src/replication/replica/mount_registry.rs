@@ -60,8 +60,6 @@ pub(crate) struct ConnectedMount {
     pub(crate) writes: bool,
     pub(crate) wants_lease: bool,
     pub(crate) rejection: Option<(String, Instant)>,
-    /// Whether it has promised a control connection for the errors of its programs.
-    pub(crate) reports: bool,
     /// The checksum of its file name, if it has a command.
     pub(crate) file: Option<u64>,
     report: Option<Report>,
@@ -92,7 +90,6 @@ impl ConnectedMount {
             writes: writes && may_write,
             wants_lease: false,
             rejection: None,
-            reports: false,
             file: None,
             report: None,
             successor: None,
@@ -119,17 +116,11 @@ impl ConnectedMount {
     }
 
     fn claim(&self, lease: MountLease) -> Option<Claim> {
-        // A supported mount reports before it asks for the lease. What is unknown is not healthy.
-        let cause = "it does not report on its command, and may need an upgrade";
-        let assumed = self.wants_lease.then(|| Report {
-            command: Some(CommandState::Unhealthy(cause.to_owned())),
-            failure: None,
-        });
         Some(Claim {
             name: self.name.clone(),
             has_lease: lease.holder == Some(self.id.0),
             may_write: self.may_write,
-            report: self.report.clone().or(assumed)?,
+            report: self.report.clone()?,
         })
     }
 
@@ -257,17 +248,6 @@ impl MountRegistry {
     pub(crate) fn has_control(&self, id: MountId) -> bool {
         self.find(|mount| mount.id == id && mount.is_control)
             .is_some()
-    }
-
-    /// The name of a mount that neither has a control connection nor has promised one.
-    pub(crate) fn unmonitored(&self) -> Option<String> {
-        let all = self.mounts.borrow().clone();
-        let mut mounts = all.into_values();
-        Some(
-            mounts
-                .find(|mount| !mount.reports && !self.has_control(mount.id))?
-                .name,
-        )
     }
 
     /// Has the holder asked to yield to `successor`. Returns whether it can be asked.
@@ -412,28 +392,3 @@ const FREE_DELAY: Duration = Duration::from_millis(10);
 const ALLOWANCE_RATIO: u32 = 20;
 /// Several rounds of a mount's search for the leader.
 const RECLAIM_TIMEOUT: Duration = Duration::from_millis(400);
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use wallaby_runtime::auth::authorizer::Authorizer;
-    use wallaby_runtime::memory::MemoryLimit;
-
-    /// A mount of release 0.3 asks for the lease on its only connection, and never reports.
-    #[tokio::test]
-    async fn command_without_a_report_is_unhealthy() {
-        let authorizer = Arc::new(Authorizer::new(None, MemoryLimit::new(0), || 0));
-        let client = authorizer.log_in(None, None).await;
-        let mut mount = ConnectedMount::new(MountId(1), "old", true, (&client, false), 0);
-        let mut lease = MountLease::default();
-        assert!(mount.claim(lease).is_none());
-        mount.wants_lease = true;
-        for holder in [1, 2] {
-            lease.holder = Some(holder);
-            let command = mount.claim(lease).unwrap().report.command;
-            assert!(matches!(command, Some(CommandState::Unhealthy(_))));
-        }
-    }
-}

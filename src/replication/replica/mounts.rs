@@ -44,7 +44,6 @@ use wallaby_store::write::WriteQueue;
 use wallaby_store::writer_thread::WriterHandle;
 use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::BoxFuture;
-use wallaby_wal::ClusterVersion;
 
 /// The file name after `--rebind`: the database has an application, which may use any name. No
 /// checksum has this value, because they have 32 bits.
@@ -58,10 +57,6 @@ pub struct MountRequest {
     pub is_control: bool,
     /// Whether the mount lost its last connection during a transaction.
     pub reclaims: bool,
-    /// Whether the mount promises to report the errors of its programs.
-    pub reports: bool,
-    /// Whether the mount asks for a description of the database.
-    pub describes: bool,
     /// Whether the application may have a new file name from now on.
     pub rebinds: bool,
     /// The checksum of the file name, if the mount has a command.
@@ -148,23 +143,11 @@ impl Mounts {
         self.mount_registry.claims(self.settings.get().mount_lease)
     }
 
-    /// The name of a mount whose programs might get errors without a report. Mounts are upgraded
-    /// after the nodes, so none counts until the upgrade is finalized.
-    pub(crate) fn unmonitored(&self) -> Option<String> {
-        self.mount_registry
-            .unmonitored()
-            .filter(|_| self.is_finalized())
-    }
-
     /// Whether the database has had an application, which has not run since a restore. The archive
     /// has its file name, but not the lease.
     pub(crate) fn awaits_application(&self) -> bool {
         let settings = self.settings.get();
         settings.mount_file.is_some() && settings.mount_lease.epoch == 0
-    }
-
-    fn is_finalized(&self) -> bool {
-        self.consensus.cluster_version() >= ClusterVersion::V0_5
     }
 
     /// The file name that a mount with a command must have: that of the holder, or else that of the

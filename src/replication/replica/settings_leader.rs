@@ -16,7 +16,6 @@ use crate::forwarding::messages::{
 use crate::mount_registry::MountRegistry;
 use crate::restore::Restore;
 use wallaby_consensus::Consensus;
-use wallaby_pages::Tenant;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::peers::call::call;
@@ -38,7 +37,6 @@ pub(crate) struct SettingsLeader {
     mount_registry: Arc<MountRegistry>,
     restore: Arc<Restore>,
     writes: Arc<WriteQueue>,
-    tenant: Tenant,
 }
 
 impl SettingsLeader {
@@ -58,7 +56,6 @@ impl SettingsLeader {
             mount_registry: Arc::clone(mount_registry),
             writes: Arc::clone(writes),
             restore: Arc::clone(restore),
-            tenant: env.health.tenant.clone(),
         })
     }
 
@@ -126,8 +123,6 @@ impl SettingsLeader {
     /// Brings the settings in line with this node's flags. The leader calls this before each write,
     /// so that the first write after a restart is already captured and checked.
     pub(crate) async fn apply_flags(&self) -> Result<(), LeaderError> {
-        self.tenant
-            .set_awaits_finalization(self.consensus.cluster_version() < ClusterVersion::V0_5);
         let starts_webhook = self.awaits_webhook();
         if !starts_webhook && !self.awaits_foreign_keys() {
             return Ok(());
@@ -266,9 +261,7 @@ impl SettingsLeader {
 
     async fn finalize_upgrade(&self, timeout: Duration) -> Result<(), LeaderError> {
         self.check_upgraded().await?;
-        let cluster = self.consensus.cluster_id().ok_or(LeaderError::NotLeader)?;
-        self.commit(Change::FinalizeUpgrade(cluster), timeout)
-            .await?;
+        self.commit(Change::FinalizeUpgrade, timeout).await?;
         // A member that lags may need the new version to catch up, so it cannot wait for the entry.
         self.adopt_cluster_version().await?;
         match self.ask_others(SettingsRequest::AdoptClusterVersion).await {

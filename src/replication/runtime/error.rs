@@ -35,8 +35,8 @@ pub enum Error {
     Log(#[from] LogError),
     /// This file or directory is intact, but has a format that is no longer read.
     #[error(
-        "{0} was written by Wallaby 0.2; open the data directory with 0.3 first: start the node \
-         with that version, wait until it is ready, and stop it"
+        "{0} was written by a release before 0.5.0, and nothing was changed; start a new cluster \
+         with empty data directories, and restore a backup with `wallaby import FILE`"
     )]
     Obsolete(PathBuf),
     /// Raft stopped.

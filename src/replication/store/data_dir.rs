@@ -16,9 +16,9 @@ use std::time::UNIX_EPOCH;
 
 use crate::data_dir::identity::Identity;
 use crate::recovery::rebuild;
-use crate::{reply_cache, settings};
-use wallaby_pages::{CheckpointRecord, StartLock};
-use wallaby_runtime::config::{DatabaseConfig, NodeConfig, check};
+use crate::settings;
+use wallaby_pages::StartLock;
+use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig, check};
 use wallaby_runtime::error::Error;
 use wallaby_wal::ClusterId;
 
@@ -29,14 +29,14 @@ use wallaby_wal::ClusterId;
 /// - `Configuration` if the options are inconsistent, or if the directory belongs to another node
 ///   or program.
 /// - `Corrupt` if the identity file is corrupt.
-/// - `Obsolete` if version 0.2 wrote the directory.
+/// - `Obsolete` if the directory is from a release before 0.5.0.
 /// - `Io` if the directory cannot be created, read or written.
 pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
     check(options)?;
     let dir = &options.data_dir;
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
     expect_unused(dir)?;
-    expect_converted(dir)?;
+    expect_supported(options)?;
     // Only the node's user may read the database.
     match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
         // Container volumes are often writable but owned by another user.
@@ -126,16 +126,15 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Rejects a directory whose settings are still in the journal of version 0.2. The identity does
-/// not show that, because 0.3 raises its version before it converts the settings.
-fn expect_converted(dir: &Path) -> Result<(), Error> {
-    if is_used(&dir.join(settings::FILE))? || !is_used(&dir.join(CheckpointRecord::FILE_NAME))? {
-        return Ok(());
-    }
-    let journals = fs::read_dir(dir.join(reply_cache::DIRECTORY));
-    let mut journals = journals.into_iter().flatten().flatten();
-    if journals.any(|entry| entry.file_name().to_string_lossy().starts_with("settings.")) {
-        return Err(Error::Obsolete(dir.to_owned()));
+/// Rejects the default database of a release before 0.5.0. Since that release, the first commit of
+/// a cluster sets the cluster version.
+fn expect_supported(options: &DatabaseConfig) -> Result<(), Error> {
+    let dir = &options.data_dir;
+    if options.membership == MembershipPolicy::SelfManaged
+        && identity::has_initial_version(dir)
+        && settings::lacks_cluster_version(dir)
+    {
+        return Err(Error::Obsolete(dir.clone()));
     }
     Ok(())
 }

@@ -28,7 +28,6 @@
 
 mod generation;
 mod journal;
-pub(crate) mod legacy_settings;
 mod stored_reply;
 mod ttl_cache;
 

@@ -25,7 +25,6 @@ use tokio::sync::watch;
 
 use crate::data_dir::identity::write_durably;
 use crate::disk::space::reserve;
-use crate::reply_cache::legacy_settings;
 use crate::settings::commit_clock::CommitClock;
 use crate::snapshot::manifest::Manifest;
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
@@ -65,8 +64,8 @@ pub enum Change {
     },
     /// Replaces the record of the voters that were reaped or have left.
     Departures(Option<Departures>),
-    /// Raises the cluster version to that of this release, and makes this ID the identity.
-    FinalizeUpgrade(ClusterId),
+    /// Raises the cluster version to that of this release.
+    FinalizeUpgrade,
     /// Replaces the identity, and `loaded_from` if one is given, if the database has an identity.
     Identity(ClusterId, Option<ClusterId>),
     /// Records or forgets the file name of the mounted application.
@@ -101,10 +100,7 @@ impl Change {
             capture: archived.capture_index.is_some(),
             catalog: archived.catalog,
             restored_from: archived.restored_from,
-            // Until an upgrade is finalized, mounts know a database by its cluster's ID.
-            identity: archived
-                .identity
-                .or(archived.restored_from.map(|origin| origin.cluster)),
+            identity: archived.identity,
             mount_file: archived.mount_file,
         }
     }
@@ -138,10 +134,7 @@ impl Change {
             Self::Catalog { from, .. } if from != settings.catalog => {}
             Self::Catalog { to, .. } => settings.catalog = Some(to),
             Self::Departures(departures) => settings.departures = departures,
-            Self::FinalizeUpgrade(cluster) => {
-                settings.cluster_version = ClusterVersion::CURRENT;
-                settings.identity.get_or_insert(cluster);
-            }
+            Self::FinalizeUpgrade => settings.cluster_version = Some(ClusterVersion::CURRENT),
             Self::Identity(..) if settings.identity.is_none() => {}
             Self::Identity(identity, origin) => {
                 settings.identity = Some(identity);
@@ -356,18 +349,13 @@ impl SettingsStore {
 
     /// Applies the delta at `index`, which the fence has accepted.
     pub fn apply(&self, index: u64, delta: &Delta) {
-        let metadata = delta.metadata();
-        let time = delta.header().time;
-        self.clock.observe(time);
+        self.clock.observe(delta.header().time);
         self.version_vector.lock().record(delta.header(), index);
         // A malformed record is rejected before its entry is appended.
-        let carried = Settings::from_metadata(metadata, index).ok().flatten();
-        let carried = carried.map(|carried| Settings {
-            session_secret: carried.session_secret.or(self.get().session_secret),
-            ..carried
-        });
-        let legacy = || legacy_settings::apply(self.get(), index, time, metadata);
-        self.publish(index, carried.unwrap_or_else(legacy));
+        if let Ok(Some(mut carried)) = Settings::from_metadata(delta.metadata(), index) {
+            carried.session_secret = carried.session_secret.or(self.get().session_secret);
+            self.publish(index, carried);
+        }
     }
 
     /// Takes the settings of a snapshot.
@@ -460,6 +448,12 @@ pub(crate) fn verify(dir: &Path) -> Result<(), Error> {
         });
     }
     Ok(())
+}
+
+/// Whether the file in `dir` is intact, and shows commits but no cluster version.
+pub(crate) fn lacks_cluster_version(dir: &Path) -> bool {
+    let saved = read(&dir.join(FILE)).ok().flatten();
+    saved.is_some_and(|(it, _)| it.last_commit.0 > 0 && it.cluster_version.is_none())
 }
 
 fn read(path: &Path) -> Result<Option<(Settings, VersionVector)>, Error> {

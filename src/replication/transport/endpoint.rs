@@ -232,20 +232,14 @@ impl Endpoint {
     /// The cluster version that this node has durably adopted.
     #[must_use]
     pub fn cluster_version(&self) -> ClusterVersion {
-        *self.inner.cluster_version.borrow()
-    }
-
-    /// Waits until this node has adopted `version`.
-    pub async fn wait_cluster_version(&self, version: ClusterVersion) {
-        let mut adopted = self.inner.cluster_version.subscribe();
-        drop(adopted.wait_for(|adopted| *adopted >= version).await);
+        *self.inner.cluster_version.lock()
     }
 
     /// Rejects the releases before `version`. Connections to such peers close now, and connections
     /// from them at their next request.
     pub fn set_cluster_version(&self, version: ClusterVersion) {
         if self.is_default() {
-            self.inner.cluster_version.send_replace(version);
+            *self.inner.cluster_version.lock() = version;
             let offered = self.inner.versions();
             self.inner
                 .close_links(RELEASE_EXCLUDED, |peer| !offered.contains(peer.version));
@@ -334,7 +328,7 @@ pub(super) struct EndpointState {
     pub(super) runtime: Handle,
     pub(super) node: u64,
     versions: VersionRange,
-    cluster_version: tokio::sync::watch::Sender<ClusterVersion>,
+    cluster_version: Mutex<ClusterVersion>,
     version_mismatch: Mutex<Option<(TransportError, Instant)>>,
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
@@ -387,7 +381,7 @@ pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 impl EndpointState {
     /// The protocol versions that this node offers now.
     pub(super) fn versions(&self) -> VersionRange {
-        self.versions.offered_at(*self.cluster_version.borrow())
+        self.versions.offered_at(*self.cluster_version.lock())
     }
 
     /// The number of databases for which a new connection has streams.
@@ -431,7 +425,7 @@ impl EndpointState {
             runtime,
             node: options.node,
             versions: options.versions,
-            cluster_version: tokio::sync::watch::Sender::default(),
+            cluster_version: Mutex::new(ClusterVersion::OLDEST),
             version_mismatch: Mutex::default(),
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),

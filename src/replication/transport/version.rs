@@ -13,13 +13,11 @@ use wallaby_wal::ClusterVersion;
 pub struct ProtocolVersion(pub u32);
 
 impl ProtocolVersion {
-    /// The oldest protocol version that a member of a cluster at `version` may use.
+    /// The oldest protocol version that a member of a cluster at `version` may use. Each release
+    /// that raises the cluster version raises the protocol version to the same number.
     #[must_use]
     pub const fn required_by(version: ClusterVersion) -> Self {
-        match version {
-            ClusterVersion::V0_4 => Self(4),
-            ClusterVersion::V0_5 => Self(5),
-        }
+        Self(version.0 as u32)
     }
 }
 
@@ -35,7 +33,7 @@ impl VersionRange {
     /// The versions of this release.
     pub const SUPPORTED: Self = Self {
         newest: 5,
-        older: 1,
+        older: 0,
     };
 
     /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them
@@ -59,10 +57,12 @@ impl VersionRange {
     }
 
     /// The part of the range that a node offers in a cluster at `version`.
-    pub(super) const fn offered_at(self, version: ClusterVersion) -> Self {
-        match version {
-            ClusterVersion::V0_4 => self,
-            ClusterVersion::V0_5 => Self { older: 0, ..self },
+    pub(super) fn offered_at(self, version: ClusterVersion) -> Self {
+        let required = ProtocolVersion::required_by(version);
+        let allowed = u8::try_from(self.newest.saturating_sub(required.0)).unwrap_or(u8::MAX);
+        Self {
+            older: self.older.min(allowed),
+            ..self
         }
     }
 
@@ -93,10 +93,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn release_0_4_is_accepted_and_0_3_is_not() {
+    fn release_0_5_is_the_oldest_that_is_accepted() {
         let with =
             |newest, older| VersionRange::SUPPORTED.negotiate(VersionRange { newest, older });
-        assert_eq!(with(4, 1), Some(ProtocolVersion(4)));
-        assert_eq!(with(3, 0), None);
+        assert_eq!(with(5, 1), Some(ProtocolVersion(5)));
+        assert_eq!(with(4, 1), None);
     }
 }

@@ -90,7 +90,7 @@ pub struct StoredBackup {
     pub bytes: u64,
     /// When the backup was written.
     pub modified: SystemTime,
-    /// The label given to [`BackupStore::put`]. Backups by rqlite or earlier versions have none.
+    /// The label given to [`BackupStore::put`]. Backups by rqlite have none.
     pub label: Option<String>,
     /// Whether the file has changed since its label was written.
     pub is_modified: bool,

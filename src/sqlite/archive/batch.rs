@@ -144,7 +144,7 @@ impl Batch {
     /// # Errors
     ///
     /// Returns [`Error::Corrupt`] if the object is truncated, fails its checksum or has an
-    /// unknown version, and [`Error::Obsolete`] if version 0.2 wrote it.
+    /// unknown version, and [`Error::Obsolete`] if its version is no longer read.
     pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::corrupt(key, &what);
         let (head, body) = bytes

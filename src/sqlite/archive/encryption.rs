@@ -168,7 +168,6 @@ pub(crate) fn decrypt<'a>(
     stored.read_exact(&mut magic).map_err(failed)?;
     let stored = io::Cursor::new(magic).chain(stored);
     match (key, magic) {
-        (_, OBSOLETE_MAGIC) => Err(Error::Obsolete(object.to_owned())),
         (None, AGE_MAGIC) => Err(mismatch(KEY_MISSING)),
         (None, _) => Ok(Box::new(stored)),
         (Some(key), AGE_MAGIC) => {
@@ -187,8 +186,6 @@ pub(crate) fn decrypt<'a>(
 }
 
 const AGE_MAGIC: [u8; 8] = *b"age-encr";
-/// The encryption of builds before 0.2.0.
-const OBSOLETE_MAGIC: [u8; 8] = *b"\x89WALSE\n\x1a";
 const DERIVATION_SALT: &[u8] = b"wallaby archive age identity";
 const SECRET_BYTES_MIN: usize = 32;
 const KEY_MISSING: &str = "the object is encrypted; pass its key file with --archive-key";

@@ -67,8 +67,8 @@ pub enum Error {
     Missing(String),
     /// The object with this key has a format that is no longer read. That is not a defect.
     #[error(
-        "{0} was written by Wallaby 0.2 or earlier; open the archive with 0.3 first to restore \
-         from it, and give the cluster a new --archive URL"
+        "{0} was written by a release before 0.5.0; restore a backup instead, and give the cluster \
+         a new --archive URL"
     )]
     Obsolete(String),
     /// The archive or backup belongs to a cluster with another name.

@@ -128,15 +128,6 @@ impl Folder {
     }
 }
 
-/// Whether a file is a log object of a build before 0.2.0, which is named by a range of indexes.
-pub(crate) fn is_obsolete(file: &str) -> bool {
-    let range = file
-        .strip_suffix(".log")
-        .and_then(|stem| stem.split_once('-'));
-    let is_index = |text: &str| text.len() == 16 && u64::from_str_radix(text, 16).is_ok();
-    range.is_some_and(|(after, last)| is_index(after) && is_index(last) && after < last)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,6 @@
 //! What a restore must know about the cluster that last wrote an archive.
 //!
-//! The unencrypted object `timelines/origin` has an [`Origin`] as JSON. Release 0.4 wrote none.
+//! The unencrypted object `timelines/origin` has an [`Origin`] as JSON.
 
 use serde::{Deserialize, Serialize};
 

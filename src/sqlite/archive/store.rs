@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Write as _};
 use std::ops::{Deref, Range};
 use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
@@ -24,7 +23,7 @@ use wallaby_wal::CommitTime;
 use crate::address::{self, Backend, redact};
 use crate::encryption::{ArchiveKey, decrypt};
 use crate::error::Error;
-use crate::name::{Folder, Name, TimelineId, is_obsolete};
+use crate::name::{Folder, Name, TimelineId};
 use crate::objects::ObjectClient;
 
 /// A handle to an archive. Names refer to one timeline, initially the first. Cloning is cheap.
@@ -130,17 +129,6 @@ impl Store {
                 )));
             }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
-            // Release 0.4 left these readable by all. The directory itself may have other uses.
-            for folder in ["databases", "ltx", TIMELINES, "wallaby"].map(|name| path.join(name)) {
-                let is_public = |found: std::fs::Metadata| found.permissions().mode() & 0o007 != 0;
-                if folder.metadata().is_ok_and(is_public) {
-                    // Some shared file systems have fixed modes.
-                    drop(std::fs::set_permissions(
-                        folder,
-                        PermissionsExt::from_mode(0o700),
-                    ));
-                }
-            }
         }
         Self::open(address)
     }
@@ -267,8 +255,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] if the listing fails or times out, and [`Error::Obsolete`] if it
-    /// finds a log object from before 0.2.0.
+    /// Returns [`Error::Store`] if the listing fails or times out.
     pub fn list(&self, folder: Folder, starts: Range<u64>) -> Result<Vec<Name>, Error> {
         let objects = &self.client.objects;
         let path = self.folder_path(folder);
@@ -278,12 +265,8 @@ impl Store {
             let offset = path.clone().join(format!("{:016x}", starts.start));
             objects.list_with_offset(Some(&path), &offset)
         };
-        let mut obsolete = None;
         let names = listed.try_filter_map(|object| {
             let file = object.location.filename().unwrap_or_default();
-            if is_obsolete(file) {
-                obsolete = Some(self.display(&object.location));
-            }
             std::future::ready(Ok(folder.parse(file)))
         });
         // Directories list in any order. Some object stores are unordered within a result page, so
@@ -298,8 +281,7 @@ impl Store {
         let names = names.try_filter(|name| std::future::ready(starts.contains(&name.start())));
         let mut names: Vec<Name> = self.listing(&path, names.try_collect())?;
         names.sort_unstable_by_key(|name| (name.start(), *name));
-        // Ignoring such an object would silently end a restore early.
-        obsolete.map_or(Ok(names), |object| Err(Error::Obsolete(object)))
+        Ok(names)
     }
 
     /// The stored size of an object in bytes, or `None` if it does not exist.

@@ -141,7 +141,7 @@ impl History {
             retention_seconds: 0,
             created_by: String::new(),
             created_at: timestamp::text(self.state.time),
-            anchor: None,
+            anchor: crate::EmbeddedAnchor::new(&self.store, self.state).unwrap(),
         };
         self.store = TimelineTree::load(&self.store)
             .unwrap()

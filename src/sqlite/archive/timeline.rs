@@ -59,8 +59,8 @@ pub struct Record {
     pub created_by: String,
     /// The creation time in RFC 3339.
     pub created_at: String,
-    /// The first state. A timeline that version 0.3 has only continued has none.
-    pub anchor: Option<EmbeddedAnchor>,
+    /// The first state.
+    pub anchor: EmbeddedAnchor,
 }
 
 /// An anchor in Base64, encrypted like the other objects of its archive.
@@ -194,7 +194,7 @@ impl Timeline {
     /// The first state, which is known even if all log objects are lost.
     #[must_use]
     pub fn first_state(&self) -> Option<State> {
-        self.record.as_ref()?.anchor.as_ref()?.state(&self.store)
+        self.record.as_ref()?.anchor.state(&self.store)
     }
 
     /// Whether a snapshot was ever stored. If not, the timeline's writer was lost during the first

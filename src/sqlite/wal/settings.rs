@@ -20,7 +20,7 @@
 //! | 11 | 32 | `catalog.cluster`, `catalog.group` |
 //! | 12 | 16 or 28 | `restored_from.cluster`, and any `restored_from.commit` |
 //! | 13 | 153 | `departures`; see [`Departures`] |
-//! | 14 | 1 | `cluster_version`: 5 |
+//! | 14 | 1 | `cluster_version` |
 //! | 15 | 1 | `secure_delete`: 1 or 2 |
 //! | 16 | 16 | `identity` |
 //! | 17 | 8 | `mount_file` |
@@ -63,39 +63,39 @@ pub struct Settings {
     /// In the default database: the catalog of the named databases, once there is one.
     pub catalog: Option<CatalogLocation>,
     /// Where the initial data came from. The archive gets the same information as a tag, but only
-    /// if it is writable at the time. A database that 0.3.0 has restored has only the tag.
+    /// if it is writable at the time.
     pub restored_from: Option<RestoredFrom>,
     /// In the default database: the voters that were reaped or have left. Without the field, the
     /// intended size is the number of voters.
     pub departures: Option<Departures>,
     /// In the default database: the release whose formats the whole cluster may use.
-    pub cluster_version: ClusterVersion,
+    pub cluster_version: Option<ClusterVersion>,
     /// The last `PRAGMA secure_delete` of a client: 0 is off, 1 is on, and 2 is `FAST`.
     pub secure_delete: u8,
-    /// In the default database, from cluster version 0.5: what the UUID is to a named database. It
-    /// starts as the cluster's ID, but outlasts a restore from the archive and a recovery.
+    /// In the default database: what the UUID is to a named database. It starts as the cluster's
+    /// ID, but outlasts a restore from the archive and a recovery.
     pub identity: Option<ClusterId>,
-    /// From cluster version 0.5: the checksum of the file name under which a command last ran.
+    /// The checksum of the file name under which a command last ran.
     pub mount_file: Option<u64>,
     /// Beside `identity`: the other cluster whose archive `wallaby restore` last loaded. Unlike
     /// `restored_from`, it does not let this cluster continue that archive.
     pub loaded_from: Option<ClusterId>,
 }
 
-/// The oldest release that may run in a cluster. It enables all formats and requests of that
-/// release, and never falls.
-#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum ClusterVersion {
-    /// Nodes write only what 0.4.0 can read.
-    #[default]
-    V0_4,
-    /// Nodes install a snapshot without a second copy, and load files in steps.
-    V0_5,
-}
+/// The oldest release that may run in a cluster: 5 stands for 0.5. It enables all formats and
+/// requests of that release, and never falls.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct ClusterVersion(pub u8);
 
 impl ClusterVersion {
+    /// The version of the oldest release whose files and messages this one reads.
+    pub const OLDEST: Self = Self(5);
     /// The version of a new cluster, and of one whose upgrade is finalized.
-    pub const CURRENT: Self = Self::V0_5;
+    pub const CURRENT: Self = Self(5);
+
+    fn is_known(self) -> bool {
+        (Self::OLDEST..=Self::CURRENT).contains(&self)
+    }
 }
 
 /// The history that a restored or recovered database continues.
@@ -200,10 +200,6 @@ impl Settings {
                 .map(u128::to_le_bytes)
                 .concat()
         };
-        let version = match self.cluster_version {
-            ClusterVersion::V0_4 => None,
-            ClusterVersion::V0_5 => Some(vec![5]),
-        };
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
             (2, time(self.foreign_keys_time)),
@@ -221,7 +217,7 @@ impl Settings {
             (11, self.catalog.map(ids)),
             (12, self.restored_from.map(RestoredFrom::encode)),
             (13, self.departures.map(Departures::encode)),
-            (14, version),
+            (14, self.cluster_version.map(|version| vec![version.0])),
             (
                 15,
                 (self.secure_delete > 0).then(|| vec![self.secure_delete]),
@@ -275,7 +271,9 @@ impl Settings {
                     settings.restored_from = Some(RestoredFrom::decode(value).ok_or(invalid)?);
                 }
                 (13, _) => settings.departures = Some(Departures::decode(value).ok_or(invalid)?),
-                (14, [5]) => settings.cluster_version = ClusterVersion::V0_5,
+                (14, &[number]) if ClusterVersion(number).is_known() => {
+                    settings.cluster_version = Some(ClusterVersion(number));
+                }
                 (15, [value @ (1 | 2)]) => settings.secure_delete = *value,
                 (16, _) => settings.identity = Some(ClusterId(id(value)?)),
                 (17, _) => settings.mount_file = Some(number?),

@@ -26,7 +26,7 @@ impl VersionVector {
     }
 
     fn record_of(&mut self, process: u32, base: u64, index: u64) {
-        // Release 0.4 keeps no vector, and a salvaged WAL does not name the leaders of its commits.
+        // A salvaged WAL does not name the leaders of its commits.
         if base > self.newest() {
             self.horizon = self.horizon.max(base);
         }

@@ -1,15 +1,13 @@
 //! The messages between a mount and the leader.
 //!
-//! A mount sends one HTTP request, `POST /wallaby/mount?version=1`, whose body and response
-//! continue until either side closes the connection. Each is a sequence of frames: a length (4
-//! bytes, little-endian) and a message in bincode's standard encoding. A follower responds with 301
-//! or 503. The parameter `reclaim` announces that the mount lost its connection during a
-//! transaction. With `reports`, a mount promises to report the errors of its programs. Release 0.4
-//! does so without the parameter, and cannot be told from 0.3, which does not.
+//! A mount sends one HTTP request, `POST /wallaby/mount?version=1&reports&describe`, whose body and
+//! response continue until either side closes the connection. Each is a sequence of frames: a
+//! length (4 bytes, little-endian) and a message in bincode's standard encoding. A follower
+//! responds with 301 or 503, and the leader with a [`Description`] and then `Welcome`.
 //!
-//! With `describe`, a [`Description`] precedes `Welcome`. A mount with a command passes the
-//! checksum of its file name as `file`, and `rebind` makes the leader forget the recorded one. A
-//! leader of 0.4 ignores all three.
+//! The parameter `reclaim` announces that the mount lost its connection during a transaction. A
+//! mount with a command passes the checksum of its file name as `file`, and `rebind` makes the
+//! leader forget the recorded one.
 //!
 //! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!
@@ -199,13 +197,13 @@ pub enum LeaderMessage {
 }
 
 /// What a mount needs to tell whether a database is the one that its path belongs to.
-#[derive(Clone, Debug, Decode, Default, Encode, Eq, PartialEq)]
+#[derive(Clone, Debug, Decode, Encode, Eq, PartialEq)]
 pub struct Description {
     /// The database's permanent identity, and the IDs of the groups that the current one continues.
     pub ids: Vec<u128>,
     /// The checksum of the file name that the database's application uses, if it has one.
     pub file: Option<u64>,
-    /// Whether the cluster version is at least 0.5.
+    /// Always true. Only a mount of 0.5.0 reads it.
     pub is_finalized: bool,
     /// Whether no mount has ever run a command on the database.
     pub is_unclaimed: bool,

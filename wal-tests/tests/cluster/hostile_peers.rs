@@ -390,14 +390,13 @@ fn incompatible_peer_fails_a_health_check() {
             findings.find(|finding| finding.check.name() == "protocol_version")
         };
         assert!(finding(&cluster).is_none());
-        // A new cluster excludes 0.4.0.
         let old = Attacker::with(&cluster, UNKNOWN_ID, |it| {
-            it.versions = VersionRange::new(4, 1).unwrap();
+            it.versions = VersionRange::new(99, 1).unwrap();
         });
         assert_eq!(old.call(&mut cluster, leader, VOTE, Vec::new()), None);
         let cause = finding(&cluster).unwrap().problem.cause;
         assert!(
-            cause.contains("it uses protocol versions 3 to 4,"),
+            cause.contains("it uses protocol versions 98 to 99,"),
             "{cause}"
         );
         assert!(

@@ -152,22 +152,6 @@ fn random_message(random: &mut Random, index: u64) -> MountMessage {
 }
 
 #[test]
-fn mount_that_promises_no_reports_is_not_healthy() {
-    let (mut cluster, _) = start(1);
-    cluster.wait("a warning about the mount", |cluster| {
-        // The request and the greeting are those of release 0.3.
-        let mut mount = RawMount::connect(cluster.address(0)).unwrap();
-        mount.send(&hello(1, "old")).unwrap();
-        while !matches!(mount.receive().unwrap(), LeaderMessage::Heartbeat { .. }) {}
-        let path = "/status?key=health.problems";
-        let problems = cluster.client().json(cluster.address(0), path)?.to_string();
-        let is_reported = problems.contains("The mount old is older than the cluster");
-        is_reported.then_some(()).ok_or(problems)
-    });
-    crate::health::wait_problems(&mut cluster, &[]);
-}
-
-#[test]
 fn malformed_and_misplaced_messages_change_no_data() {
     let (mut random, (mut cluster, sound)) = (Random::new(seed()), start(1));
     let rejection = submit(&mut cluster, |file| file[19] = 1).unwrap();

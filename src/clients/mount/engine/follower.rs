@@ -307,8 +307,7 @@ impl Snapshot {
         };
         match self.frames {
             Some(frames) => copy.inject(frames, version)?,
-            // Only a leader of 0.4 sends no page, and then the size is unchanged too.
-            None if copy.exists() => copy.version = version,
+            // The leader always sends page 1, so only a copy that does not exist has no frames.
             None => copy.initialize(version)?,
         }
         let pages = page_count.0;

@@ -117,7 +117,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// An open connection to a node, which is closed when it is dropped.
 pub(crate) struct Connection {
-    /// The short ID of the node's cluster. A node of 0.4 sends none.
+    /// The short ID of the node's cluster, unless a proxy has removed its header.
     pub(crate) cluster: Option<String>,
     request: mpsc::Sender<Bytes>,
     response: Incoming,

@@ -186,12 +186,11 @@ impl Nodes {
         let file = self.file.as_ref().map(|(checksum, _)| *checksum);
         let mut connection =
             Connection::open(node, &self.database, file, &self.authentication, purpose).await?;
-        let mut message = connection.exchange(&mut Outbox::default()).await?;
-        let mut description = Description::default();
-        if let Some(LeaderMessage::Description(received)) = message {
-            description = received;
-            message = connection.exchange(&mut Outbox::default()).await?;
-        }
+        let message = connection.exchange(&mut Outbox::default()).await?;
+        let Some(LeaderMessage::Description(mut description)) = message else {
+            return Err(ConnectionError::Unexpected);
+        };
+        let message = connection.exchange(&mut Outbox::default()).await?;
         let Some(LeaderMessage::Welcome(Welcome {
             cluster,
             page_bytes,

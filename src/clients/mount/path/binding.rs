@@ -125,11 +125,10 @@ impl Binding {
     pub(crate) fn save(
         &self,
         database: &MountedDatabase,
-        found: &Description,
         mut record: Record,
         has_loaded: bool,
     ) -> Result<(), MountError> {
-        // A leader of 0.4 reports only one of the IDs.
+        // Only the nodes that took part in a recovery report the ID from before it.
         if let Some(old) = &self.record
             && old.ids.is_superset(&record.ids)
         {
@@ -138,12 +137,12 @@ impl Binding {
         let files = Arc::clone(&database.files);
         let had_tables = self.record.as_ref().is_some_and(|old| old.had_tables);
         record.had_tables = had_tables || has_loaded || files.vitals.has_tables();
-        let is_saved = self.record.as_ref() == Some(&record) && self.locations(found)[0].exists();
+        let is_saved = self.record.as_ref() == Some(&record) && self.file.sibling(RECORD).exists();
         if record.had_tables && is_saved {
-            return self.mirror(found, &record.encode());
+            return self.mirror(&record.encode());
         }
         // The file stays open, because a mounted directory covers it.
-        let mut file = self.write(found, &record)?;
+        let mut file = self.write(&record)?;
         if record.had_tables {
             return Ok(());
         }
@@ -156,21 +155,9 @@ impl Binding {
         })
     }
 
-    /// Where the record belongs, and where else a directory may have it.
-    fn locations(&self, found: &Description) -> [PathBuf; 2] {
-        let is_hidden = self.is_in_directory && !found.is_finalized;
-        let suffixes = if is_hidden {
-            [SHM, RECORD]
-        } else {
-            [RECORD, SHM]
-        };
-        suffixes.map(|suffix| self.file.sibling(suffix))
-    }
-
-    fn write(&self, found: &Description, record: &Record) -> Result<File, MountError> {
+    fn write(&self, record: &Record) -> Result<File, MountError> {
         let text = record.encode();
-        let [path, obsolete] = self.locations(found);
-        let staged = self.file.sibling(STAGED);
+        let [path, staged, obsolete] = [RECORD, STAGED, SHM].map(|it| self.file.sibling(it));
         let write = || {
             let record = self.file.stage(&staged, &text)?;
             fs::rename(staged, path)?;
@@ -181,17 +168,15 @@ impl Binding {
             Ok(record)
         };
         let record = write().map_err(self.file.failed("record the database's identity beside"))?;
-        self.mirror(found, &text).map(|()| record)
+        self.mirror(&text).map(|()| record)
     }
 
-    /// Repeats the record in the placeholder, unless a mount of 0.4 may have to recognize that.
-    fn mirror(&self, found: &Description, record: &str) -> Result<(), MountError> {
+    /// Repeats the record in the placeholder.
+    fn mirror(&self, record: &str) -> Result<(), MountError> {
         if self.is_in_directory || self.file.examine()? != Content::Placeholder {
             return Ok(());
         }
-        let written = self
-            .file
-            .annotate(if found.is_finalized { record } else { "" });
+        let written = self.file.annotate(record);
         written.map_err(self.file.failed("record the database's identity in"))
     }
 }
@@ -203,7 +188,7 @@ pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
     for binding in Binding::read_all(&layout, config)? {
         let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);
         let found = search.await?;
-        binding.write(&found.description, &binding.record_of(&found))?;
+        binding.write(&binding.record_of(&found))?;
         let path = binding.file.path().display();
         tracing::info!("{path} now belongs to the database {:?}", binding.name);
     }

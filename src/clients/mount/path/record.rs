@@ -5,10 +5,9 @@
 //! database or a copy of it. The lines `group HEX`, `cluster SHORT_ID` and `node URL` say where it
 //! was last mounted from.
 //!
-//! The placeholder only repeats the record, because applications move it away. A mount of 0.4
-//! rejects that addition, and unknown files in its directory. Until the upgrade is finalized, it is
-//! therefore left out, and a directory has the record in the covered `-shm` file. All functions
-//! block.
+//! The placeholder only repeats the record, because applications move it away. A mount of 0.5.0
+//! that connects during the first moment of a cluster stores the record of a directory in the
+//! covered `-shm` file instead. All functions block.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

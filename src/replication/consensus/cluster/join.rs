@@ -39,7 +39,7 @@ use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::config::bootstrap::DiscoveryResult;
 use wallaby_runtime::environment::Environment;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::peers::call::{CallError, Rejection, call};
+use wallaby_runtime::peers::call::{CallError, call};
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::apply::members::is_fully_joined;
@@ -368,13 +368,9 @@ impl Joiner {
         peer: &Peer,
         request: &JoinRequest,
     ) -> Result<JoinReply, CallError> {
-        if self.lacks_auth && !request.is_returning {
-            match call(peer, &HasUsersRequest, JOIN_TIMEOUT).await {
-                Ok(true) => return Ok(JoinReply::Unauthorized(LACKS_AUTH.to_owned())),
-                // Release 0.4 cannot tell, and leaves it to the check `flags`.
-                Ok(false) | Err(CallError::Rejected(Rejection::UnknownKind)) => {}
-                Err(error) => return Err(error),
-            }
+        let must_check = self.lacks_auth && !request.is_returning;
+        if must_check && call(peer, &HasUsersRequest, JOIN_TIMEOUT).await? {
+            return Ok(JoinReply::Unauthorized(LACKS_AUTH.to_owned()));
         }
         call(peer, request, JOIN_TIMEOUT).await
     }

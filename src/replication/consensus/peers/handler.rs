@@ -318,20 +318,12 @@ impl RaftHandler {
         if !self.rollback_guard.compare_with(peer, vote).await {
             return Err(SnapshotReceiveError::ConflictsWithCommitted);
         }
-        let admit = |manifest: Manifest| async move {
-            self.validator.snapshot(peer, &vote, &manifest)?;
-            // A new node learns the cluster version from the manifest. It must adopt the version
-            // now, because that enables the installation that does not store the new pages twice.
-            let version = manifest.settings.cluster_version;
-            self.consensus.adopt_cluster_version(version).await?;
-            Ok(self.consensus.cluster_version())
-        };
+        let admit = |manifest: &Manifest| Ok(self.validator.snapshot(peer, &vote, manifest)?);
         let arriving = self.snapshots.receive(
             (&self.writer_thread, &self.reply_cache),
             transfer,
             frames,
             replies,
-            self.consensus.cluster_version(),
             admit,
         );
         let mut received = arriving.await?;

@@ -35,7 +35,7 @@ use wallaby_store::snapshot::received::{ReceivedSnapshot, Resumption};
 use wallaby_store::snapshot::spool::{INCOMING, IncomingPages};
 use wallaby_store::writer_thread::WriterHandle;
 use wallaby_transport::{FrameReader, FrameWriter};
-use wallaby_wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber};
 
 /// Receives snapshots, one at a time.
 pub struct SnapshotReceiver {
@@ -99,24 +99,18 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Receives and verifies a snapshot. `admit` validates its manifest, and may raise this
-    /// node's `version`. The caller installs the snapshot and sends the result frame.
-    pub async fn receive<F: Future<Output = Result<ClusterVersion, SnapshotReceiveError>>>(
+    /// Receives and verifies a snapshot. `admit` validates its manifest. The caller installs the
+    /// snapshot and sends the result frame.
+    pub async fn receive(
         &self,
         (writer_thread, reply_cache): (&WriterHandle, &Arc<ReplyCache>),
         transfer: &Transfer,
         frames: &mut FrameReader,
         replies: &mut FrameWriter,
-        version: ClusterVersion,
-        admit: impl FnOnce(Manifest) -> F,
+        admit: impl FnOnce(&Manifest) -> Result<(), SnapshotReceiveError>,
     ) -> Result<ReceivedSnapshot, SnapshotReceiveError> {
-        let mut resumption = Arc::clone(&self.resumption).lock_owned().await;
+        let resumption = Arc::clone(&self.resumption).lock_owned().await;
         tracing::debug!("snapshot transfer requested by peer");
-        // At a higher cluster version, an installation needs less disk space (see `check_space`).
-        // Forget a shortage from before the upgrade, so that the transfer is tried again.
-        if std::mem::replace(&mut resumption.version, version) < version {
-            self.disk_space.clear_snapshot_shortage();
-        }
         let disk_space = Arc::clone(&self.disk_space);
         blocking(move || disk_space.check_snapshot_retry()).await?;
         let dir = self.dir.clone();
@@ -129,7 +123,7 @@ impl SnapshotReceiver {
             return Err(SnapshotReceiveError::MissingManifest);
         };
         let manifest = Manifest::decode(&manifest)?;
-        resumption.version = admit(manifest.clone()).await?;
+        admit(&manifest)?;
         transfer.at(manifest.applied.index, None);
         transfer.phase("comparing");
         let pages = manifest.page_count.0;
@@ -378,13 +372,10 @@ impl ReceiveState {
         let own = self.base.as_ref().map_or(0, |base| base.page_count().0);
         let bytes_after = |page| Reservation::of(all.0.saturating_sub(page).into(), size).log;
         let more_bytes = bytes_after(own.max(self.last_spooled()))..=bytes_after(self.last);
-        let mut main_bytes = all.file_bytes(size);
-        if self.resumption.version >= ClusterVersion::V0_5 {
-            // The installation frees the spool step by step as it copies new pages to the main
-            // file, so only the pages of one step take up space twice.
-            let own_bytes = PageCount(own).file_bytes(size);
-            main_bytes = main_bytes.min(own_bytes + disk_space.install_step_bytes());
-        }
+        // The installation frees the spool step by step as it copies new pages to the main file, so
+        // only the pages of one step take up space twice.
+        let peak_bytes = PageCount(own).file_bytes(size) + disk_space.install_step_bytes();
+        let main_bytes = all.file_bytes(size).min(peak_bytes);
         let spool = self.resumption.pages.as_ref().expect(HAS_SPOOL);
         disk_space.check_snapshot(main_bytes, spool.file_bytes(), more_bytes)
     }

@@ -354,8 +354,7 @@ const FRAMES_AHEAD: usize = 2;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Applies to each run of hashes, for which the peer reads no pages.
 const HASHES_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest time without progress. A peer reports none during a sync, and 0.4.0 none after the
-/// last page.
+/// The longest time without progress. A peer reports none during a sync.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A receiver that accepts no data for this long is stuck; a dead connection times out sooner.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);

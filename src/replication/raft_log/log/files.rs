@@ -11,9 +11,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-
-use super::segment::{SUFFIX, SUFFIX_0_4, SegmentName};
+use super::segment::{INITIAL_SUFFIX, SUFFIX, SegmentName};
 
 /// A directory of files. Names are plain file names in that directory.
 pub trait Files: Send + Sync + 'static {
@@ -33,11 +31,6 @@ pub trait Files: Send + Sync + 'static {
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes the directory entries durable.
     fn sync_dir(&self) -> io::Result<()>;
-
-    /// Stops storing segments under the names of release 0.4, if this implementation does so.
-    fn upgrade_names(&self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 impl fmt::Debug for dyn Files {
@@ -93,8 +86,6 @@ pub trait File: Send + Sync + 'static {
 /// A directory on disk, exclusively locked by this process.
 pub struct RealFiles {
     directory: PathBuf,
-    /// Whether new segments get their current names. The write lock is held while they change.
-    is_upgraded: RwLock<bool>,
     // Closing the file releases the lock.
     _lock: Option<StdFile>,
 }
@@ -144,30 +135,34 @@ impl RealFiles {
         {
             StdFile::open(parent)?.sync_all()?;
         }
-        Ok(Self {
+        let files = Self {
             directory: directory.to_owned(),
-            is_upgraded: RwLock::default(),
             _lock: Some(lock),
-        })
+        };
+        // Both names are valid, so the renames need no sync.
+        for name in files.list()? {
+            if let Some(initial) = files.initial_path(&name) {
+                fs::rename(initial, directory.join(name))?;
+            }
+        }
+        Ok(files)
     }
 
     /// The directory without its lock, for a caller that only reads.
     pub(super) fn unlocked(directory: &Path) -> Self {
         Self {
             directory: directory.to_owned(),
-            is_upgraded: RwLock::default(),
             _lock: None,
         }
     }
 
-    /// Where release 0.4 expects the segment `name`.
-    fn old_path(&self, name: &str) -> Option<PathBuf> {
+    /// The path of the segment `name`, if its file still has the [`INITIAL_SUFFIX`].
+    fn initial_path(&self, name: &str) -> Option<PathBuf> {
         let stem = name.strip_suffix(SUFFIX)?;
-        Some(self.directory.join(format!("{stem}{SUFFIX_0_4}")))
+        Some(self.directory.join(format!("{stem}{INITIAL_SUFFIX}"))).filter(|path| path.exists())
     }
 
     fn open_with(&self, name: &str, create: bool) -> io::Result<Arc<dyn File>> {
-        let _names = self.is_upgraded.read();
         let mut options = OpenOptions::new();
         options
             .read(true)
@@ -181,12 +176,11 @@ impl RealFiles {
 
 impl Files for RealFiles {
     fn path(&self, name: &str) -> PathBuf {
-        let old = self.old_path(name).filter(|path| path.exists());
-        old.unwrap_or_else(|| self.directory.join(name))
+        let initial = self.initial_path(name);
+        initial.unwrap_or_else(|| self.directory.join(name))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let _names = self.is_upgraded.read();
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             // The log never creates non-UTF-8 names.
@@ -206,30 +200,15 @@ impl Files for RealFiles {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let is_upgraded = self.is_upgraded.read();
-        let old = self.old_path(to).filter(|_| !*is_upgraded);
-        fs::rename(self.path(from), old.unwrap_or_else(|| self.path(to)))
+        fs::rename(self.path(from), self.path(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let _names = self.is_upgraded.read();
         fs::remove_file(self.path(name))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
         StdFile::open(&self.directory)?.sync_all()
-    }
-
-    /// Both names are valid, so the renames need no sync.
-    fn upgrade_names(&self) -> io::Result<()> {
-        *self.is_upgraded.write() = true;
-        for name in self.list()? {
-            let _names = self.is_upgraded.write();
-            if let Some(old) = self.old_path(&name).filter(|path| path.exists()) {
-                fs::rename(old, self.directory.join(name))?;
-            }
-        }
-        Ok(())
     }
 }
 

@@ -24,8 +24,9 @@ pub(super) const PREALLOCATE_BYTES: u64 = 1 << 20;
 /// Name of a segment that is being created. Recovery removes a leftover file with this name.
 pub(super) const TEMPORARY_NAME: &str = "segment.new";
 pub(super) const SUFFIX: &str = ".seg";
-/// Release 0.4 reads only this suffix, which invites the tools that delete old text logs.
-pub(super) const SUFFIX_0_4: &str = ".log";
+/// Release 0.5.0 creates a node's first segment with this suffix, and renames it a moment later. A
+/// segment must not keep it, because tools that delete old text logs would remove the file.
+pub(super) const INITIAL_SUFFIX: &str = ".log";
 
 /// A segment's file name: `<number>-<first index>.seg`. Both fields have 16 hexadecimal digits, so
 /// names sort in log order.
@@ -47,7 +48,7 @@ impl SegmentName {
     pub fn parse(text: &str) -> Option<Self> {
         let stem = text
             .strip_suffix(SUFFIX)
-            .or(text.strip_suffix(SUFFIX_0_4))?;
+            .or(text.strip_suffix(INITIAL_SUFFIX))?;
         let (number, first_index) = stem.split_once('-')?;
         let name = Self {
             number: u64::from_str_radix(number, 16).ok()?,

@@ -19,7 +19,6 @@ use wallaby_runtime::requests::active_requests::ActiveRequestReport;
 use wallaby_runtime::status::CheckpointResult;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::BoxFuture;
-use wallaby_wal::ClusterVersion;
 
 /// Why a node is not the leader of a single-node cluster. rqlite defines the messages of the first
 /// two variants.
@@ -178,7 +177,7 @@ impl<'a> Admin<'a> {
         caller: Option<Credentials>,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
-            // A leader of the previous release could not decode the request.
+            // A leader of the previous release would finalize only its own version, and succeed.
             self.slot
                 .replica()?
                 .settings_leader
@@ -192,7 +191,7 @@ impl<'a> Admin<'a> {
     }
 
     /// Gives the database the identity and the application's file name of the archived state that
-    /// was loaded into it. A named one keeps its identity. Has no effect before the finalization.
+    /// was loaded into it. A named one keeps its identity.
     ///
     /// # Errors
     ///
@@ -204,10 +203,8 @@ impl<'a> Admin<'a> {
         caller: Option<Credentials>,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
         Box::pin(async move {
-            if self.slot.replica()?.group.consensus.cluster_version() >= ClusterVersion::V0_5 {
-                let work = Operation::Settings(SettingsRequest::Identity(archived));
-                run_on_leader(self.slot, work, timeout, caller).await?;
-            }
+            let work = Operation::Settings(SettingsRequest::Identity(archived));
+            run_on_leader(self.slot, work, timeout, caller).await?;
             Ok(())
         })
     }

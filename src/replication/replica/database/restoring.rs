@@ -15,7 +15,7 @@ use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::scratch::check_space_with_reserve;
 use wallaby_store::data_dir::upload::Upload;
 use wallaby_store::disk::space::reserve;
-use wallaby_wal::{ClusterVersion, Settings};
+use wallaby_wal::Settings;
 
 /// Fills a new database from the backup of `--auto-restore`.
 #[derive(Clone, Copy)]
@@ -143,15 +143,9 @@ impl Restoring<'_> {
         let bytes = store.map_or(0, |store| store.watches.database_bytes());
         let is_shared = store.is_none_or(|store| store.settings.get().catalog.is_some());
         let slack_bytes = self.slot.disk_space.restore_slack_bytes(bytes, is_shared);
-        // The sizes of sleeping databases are not known.
-        let holds_second_copy = slack_bytes >= i128::from(bytes) && !is_shared;
-        if let Ok(missing_bytes @ 1..) = u64::try_from(-slack_bytes) {
-            Capacity::Lacks(missing_bytes)
-        } else if holds_second_copy || self.slot.endpoint.cluster_version() >= ClusterVersion::V0_5
-        {
-            Capacity::Sufficient
-        } else {
-            Capacity::NeedsFinalizing
+        match u64::try_from(-slack_bytes) {
+            Ok(missing_bytes @ 1..) => Capacity::Lacks(missing_bytes),
+            _ => Capacity::Sufficient,
         }
     }
 

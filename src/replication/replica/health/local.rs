@@ -177,10 +177,9 @@ impl HealthMonitor {
             Some(status) => mounts::check(
                 &status,
                 &self.mounts.claims(),
-                self.mounts.unmonitored(),
                 self.mounts.awaits_application(),
             ),
-            None => mounts::check(&MountsStatus::default(), &[], None, false),
+            None => mounts::check(&MountsStatus::default(), &[], false),
         }
     }
 

@@ -10,7 +10,6 @@ use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 pub(super) fn check(
     status: &MountsStatus,
     claims: &[Claim],
-    unmonitored: Option<String>,
     awaits_application: bool,
 ) -> [(Check, Option<Problem>); 3] {
     let mounts = || status.mounts.iter();
@@ -18,8 +17,7 @@ pub(super) fn check(
     let commit = claims
         .iter()
         .find_map(failure)
-        .or_else(|| mounts().find_map(rejection))
-        .or_else(|| unmonitored.map(|name| outdated(&name)));
+        .or_else(|| mounts().find_map(rejection));
     let lease =
         holder(status, claims, awaits_application).or_else(|| claims.iter().find_map(standby));
     [
@@ -70,13 +68,6 @@ fn rejection(mount: &MountStatus) -> Option<Problem> {
         ),
         "Remove the cause, and repeat the transaction. Its program saw only a disk I/O error.",
     ))
-}
-
-fn outdated(name: &str) -> Problem {
-    Problem::warning(
-        format!("The mount {name} is older than the cluster, and might not report its errors."),
-        "Restart that mount with the binary of the nodes. It keeps working meanwhile.",
-    )
 }
 
 fn failure(claim: &Claim) -> Option<Problem> {

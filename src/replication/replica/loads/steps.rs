@@ -33,7 +33,7 @@ use wallaby_store::write::WriteResult;
 use wallaby_store::write::submit_lock::SubmitLock;
 use wallaby_store::writer_thread::{Load, LoadKind, LoadSource, LoadStep};
 use wallaby_wal::format::frame_bytes;
-use wallaby_wal::{ClusterVersion, DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
+use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 /// One load of a file.
 pub(super) struct FileLoad<'a> {
@@ -192,17 +192,12 @@ impl FileLoad<'_> {
         );
         let differing = plan.differing.len() as u64;
         let step = u64::from(self.step_pages(plan));
-        // 0.4 does not open a database with trailing pages.
-        let appends =
-            differing + added > step && loads.consensus.cluster_version() >= ClusterVersion::V0_5;
+        let appends = differing + added > step;
         let switched = if appends {
             differing
         } else {
             differing + added
         };
-        if switched > self.transaction_pages_max(plan) {
-            return Err(RequestError::TooLarge(NOT_FINALIZED.to_owned()));
-        }
         let required = Reservation::of(switched.max(added.min(step)), plan.page_size);
         let space = Arc::clone(&loads.quorum_space);
         // A large switch needs its space after the database has grown.
@@ -398,5 +393,3 @@ const ENLARGE: &str = "Nothing was changed; free disk space there, or enlarge th
 const EMPTY_FIRST: &str = "Nothing was changed. An empty database takes a file of any size, so use \
     a new one or a fork, or back up and empty this one first; see \"Replace a large \
     database\" in `wallaby help backup`";
-const NOT_FINALIZED: &str = "the file exceeds --max-transaction-bytes; to load a file of any size, \
-    run `wallaby members finalize` first";

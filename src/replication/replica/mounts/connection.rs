@@ -59,10 +59,8 @@ impl Mounts {
             self.settings_leader.commit(change, WRITE_TIMEOUT).await?;
         }
         let (output, mut frames) = Output::new();
-        if request.describes {
-            let description = LeaderMessage::Description(self.describe(request.uuid).await);
-            output.send(&description).or(Err(LeaderError::NotLeader))?;
-        }
+        let description = LeaderMessage::Description(self.describe(request.uuid).await);
+        output.send(&description).or(Err(LeaderError::NotLeader))?;
         let serving = serve(Arc::clone(self), leader, request, output);
         // On the runtime of the HTTP connection, which saves two wake-ups per message.
         tokio::spawn(self.tasks.adopt("serve a mount", serving));
@@ -74,7 +72,7 @@ impl Mounts {
         Ok(frames.map(|(frame, _)| frame).boxed())
     }
 
-    /// A path that was bound during an upgrade may know only the ID that the group had then.
+    /// What a mount needs to tell this database from others, and from its own copies.
     async fn describe(&self, uuid: Option<u128>) -> Description {
         let settings = self.settings.get();
         let restored = settings.restored_from.map(|origin| origin.cluster);
@@ -85,9 +83,8 @@ impl Mounts {
         Description {
             ids: ids.iter().flatten().map(|id| id.0).chain(uuid).collect(),
             file: self.application_file(),
-            is_finalized: self.is_finalized(),
-            // A mount of 0.4 leaves only an epoch, and a restore keeps only the file name.
-            is_unclaimed: settings.mount_file.is_none() && settings.mount_lease.epoch == 0,
+            is_finalized: true,
+            is_unclaimed: settings.mount_file.is_none(),
             has_run_command: settings.mount_lease.epoch > 0,
         }
     }
@@ -127,7 +124,6 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         (&request.client, request.is_control),
         mounts.last_commit(),
     );
-    mount.reports = request.reports;
     mount.file = request.file;
     let link = Link {
         mounts: &mounts,
@@ -154,7 +150,6 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         follow::serve(&link, follow_messages).boxed(),
         write::serve(&link, write_messages).boxed(),
         lease::serve(&link, lease_requests).boxed(),
-        lease::record_file(&link).boxed(),
         send_heartbeats(&link).boxed(),
         watch_leadership(&link).boxed(),
         stop_after_transaction(&link, request.stop).boxed(),

@@ -174,33 +174,11 @@ async fn acquire(
             return Ok(lease);
         }
         // The name outlasts the holder, or another application could take over during a restart.
-        let records_file = file.is_some() && mounts.is_finalized();
-        let _proposal = records_file.then(|| mounts.settings.propose(Change::MountFile(file)));
+        let _proposal = file.map(|_| mounts.settings.propose(Change::MountFile(file)));
         pass_on(&mounts, lease, Some(mount.0)).await?;
     }
     *tenure = Tenure::renewed();
     Ok(mounts.settings.get().mount_lease)
-}
-
-/// Records the file name of a holder that took the lease before the upgrade was finalized. This
-/// runs beside the renewals, because a commit may fail, or wait for the write lock.
-pub(super) async fn record_file(link: &Link<'_>) -> Result<Infallible, Disconnect> {
-    let mounts = link.mounts;
-    let change = Change::MountFile(link.file);
-    if !link.is_control || link.file.is_none() {
-        return std::future::pending().await;
-    }
-    loop {
-        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        let is_holder = mounts.settings.get().mount_lease.holder == Some(link.id.0);
-        let is_missing = mounts.is_finalized() && !mounts.settings.includes(change);
-        if is_holder && is_missing && link.may_write() {
-            match mounts.settings_leader.commit(change, WRITE_TIMEOUT).await {
-                Ok(()) => tracing::info!("recorded the file name of the application"),
-                Err(_) => tokio::time::sleep(WRITE_TIMEOUT).await,
-            }
-        }
-    }
 }
 
 async fn release(link: &Link<'_>) -> Result<(), LeaderError> {

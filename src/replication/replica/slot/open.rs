@@ -11,14 +11,13 @@ use super::{Slot, supervisor};
 use crate::instance::Replica;
 use wallaby_consensus::cluster::relocation;
 use wallaby_consensus::members::membership::BootstrapAction;
-use wallaby_raft_log::log::Files;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::expect_no_foreign_copy;
 use wallaby_store::disk::space::BlockedOperation;
 use wallaby_store::recovery::{Recovered, recover};
-use wallaby_transport::{BoxFuture, Endpoint};
-use wallaby_wal::{ClusterId, ClusterVersion};
+use wallaby_transport::BoxFuture;
+use wallaby_wal::ClusterId;
 
 impl Slot {
     /// Opens the replica. If it must first find its cluster or wait for disk space, that continues
@@ -108,11 +107,9 @@ pub(super) async fn open_replica(
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(&slot.node, options, membership.raft_id(), endpoint, last).await?;
     *slot.log_files.lock() = Some(Arc::clone(&recovered.log_files));
-    let renaming = rename_segments(endpoint.clone(), Arc::clone(&recovered.log_files));
     let replica = slot.assemble(id, recovered).await?;
     slot.cell.set(SlotState::Open(Arc::clone(&replica)));
     let tasks = &replica.env.tasks;
-    tasks.spawn("rename the segments", renaming);
     let raft = replica.group.consensus.raft().clone();
     if let BootstrapAction::Initialize(members) = settled {
         tracing::info!(cluster = %id, members = members.len(), "starting a new cluster");
@@ -130,13 +127,6 @@ pub(super) async fn open_replica(
     }
     (slot.resources.on_open)(slot);
     Ok(replica)
-}
-
-async fn rename_segments(endpoint: Endpoint, files: Arc<dyn Files>) {
-    endpoint.wait_cluster_version(ClusterVersion::V0_5).await;
-    if let Err(error) = blocking(move || files.upgrade_names()).await {
-        tracing::warn!(%error, "cannot rename the Raft log's *.log files; do not delete them");
-    }
 }
 
 /// Retries recovery while the disk is full. This is safe, because it is equivalent to restarting

@@ -66,12 +66,10 @@ impl Verdict {
 /// Whether a node could get its databases back onto an empty volume of the same size.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Capacity {
-    /// It could, by a restore or by rejoining.
-    Sufficient,
-    /// Rejoining needs a second copy until the upgrade is finalized, and that may not fit. Nodes
-    /// of 0.4 report nothing, and count as this.
+    /// It could, by a restore or by rejoining. A node of 0.5.0 sends the alias while it joins.
     #[default]
-    NeedsFinalizing,
+    #[serde(alias = "NeedsFinalizing")]
+    Sufficient,
     /// The volume lacks this many bytes.
     Lacks(u64),
 }

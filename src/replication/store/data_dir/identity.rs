@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
-//! | 8 | 4 | version | 2, or 3 from cluster version 0.5 |
+//! | 8 | 4 | version | 3; see below |
 //! | 12 | 4 | name length | bytes, at most 1024 |
 //! | 16 | 8 | Raft ID | random, never zero, never reused |
 //! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
@@ -16,7 +16,9 @@
 //! error.
 //!
 //! The version also stands for the whole directory. A release rejects a directory of another
-//! version instead of overlooking some of its files.
+//! version instead of overlooking some of its files. Version 3 stands for the cluster version 0.5.
+//! Release 0.5.0 writes the same fields as version 2 for a named database, and on a node that has
+//! not yet received the cluster's first commit.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -93,7 +95,7 @@ impl Identity {
                     cluster: None,
                     is_bootstrapper: false,
                     name: name.unwrap_or(fallback).to_owned(),
-                    cluster_version: ClusterVersion::default(),
+                    cluster_version: ClusterVersion::OLDEST,
                 };
                 identity.save(dir)?;
                 Ok(identity)
@@ -120,11 +122,7 @@ impl Identity {
         let name = self.name.as_bytes();
         let mut bytes = Vec::with_capacity(HEAD_BYTES + name.len() + 4);
         bytes.extend_from_slice(&MAGIC);
-        let version = match self.cluster_version {
-            ClusterVersion::V0_4 => VERSION_0_4,
-            ClusterVersion::V0_5 => VERSION,
-        };
-        bytes.extend_from_slice(&version.to_le_bytes());
+        bytes.extend_from_slice(&VERSION.to_le_bytes());
         let name_bytes = u32::try_from(name.len()).expect("names are at most 1024 bytes");
         bytes.extend_from_slice(&name_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.raft_id.to_le_bytes());
@@ -159,7 +157,7 @@ impl Identity {
             let body = [&MAGIC[..], &known.to_le_bytes(), &body[12..]].concat();
             crc32fast::hash(&body).to_le_bytes() == crc
         };
-        if !(1..=VERSION).contains(&version) && !(VERSION_0_4..=VERSION).any(is_intact_as) {
+        if !(1..=VERSION).contains(&version) && !(INITIAL_VERSION..=VERSION).any(is_intact_as) {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
                  Wallaby release that wrote it",
@@ -170,8 +168,7 @@ impl Identity {
             return Err(corrupt("checksum mismatch"));
         }
         let cluster_version = match version {
-            VERSION => ClusterVersion::V0_5,
-            VERSION_0_4 => ClusterVersion::V0_4,
+            INITIAL_VERSION | VERSION => ClusterVersion::OLDEST,
             _ => return Err(Error::Obsolete(file.to_owned())),
         };
         let name_bytes = fields.get_u32_le();
@@ -196,6 +193,12 @@ impl Identity {
             cluster_version,
         })
     }
+}
+
+/// Whether the file in `dir` has the version of a node that has adopted no cluster version.
+pub(crate) fn has_initial_version(dir: &Path) -> bool {
+    let start = [&MAGIC[..], &INITIAL_VERSION.to_le_bytes()].concat();
+    fs::read(dir.join(FILE)).is_ok_and(|bytes| bytes.starts_with(&start))
 }
 
 /// The cluster id in the files and deltas of a database other than the default one. It is the
@@ -237,7 +240,7 @@ pub fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> 
 pub const FILE: &str = "identity";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a];
 const VERSION: u32 = 3;
-const VERSION_0_4: u32 = 2;
+const INITIAL_VERSION: u32 = 2;
 const HEAD_BYTES: usize = 44;
 
 /// Maximum length of a node name in bytes.

@@ -540,7 +540,7 @@ impl DiskSpace {
     }
 
     /// Ends that report, and allows the next transfer.
-    pub fn clear_snapshot_shortage(&self) {
+    fn clear_snapshot_shortage(&self) {
         *self.snapshot_shortage.lock() = None;
     }
 

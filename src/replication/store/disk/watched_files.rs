@@ -53,10 +53,6 @@ impl Files for Watched<dyn Files> {
         self.call(|files| files.rename(from, to))
     }
 
-    fn upgrade_names(&self) -> io::Result<()> {
-        self.call(Files::upgrade_names)
-    }
-
     fn remove(&self, name: &str) -> io::Result<()> {
         self.call(|files| files.remove(name))
     }

@@ -305,10 +305,8 @@ impl RebuildPlan {
             _ => return None,
         };
         // Accept only names that `begin` generates, which cannot escape the data directory.
-        // Version 0.3 keeps the second prefix when it continues a rebuild of its predecessor.
-        let (prefix, seconds) = quarantine.split_once('-')?;
-        let is_ours = matches!(prefix, "corrupt" | "damaged");
-        if raft_id == 0 || !is_ours || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {
+        let seconds = quarantine.strip_prefix("corrupt-")?;
+        if raft_id == 0 || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
         let peers = lines.map(|line| line.strip_prefix("peer ").map(str::to_owned));
@@ -386,7 +384,7 @@ mod tests {
     fn example() -> RebuildPlan {
         RebuildPlan {
             raft_id: 0xabc,
-            quarantine: "damaged-17".to_owned(),
+            quarantine: "corrupt-17".to_owned(),
             is_moved: true,
             peers: vec!["a:1".to_owned(), "[::1]:2".to_owned()],
         }

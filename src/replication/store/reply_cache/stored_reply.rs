@@ -10,7 +10,7 @@ use wallaby_runtime::peers::message;
 use wallaby_sql::{ErrorCode, Outcome, Progress, Reply, Rows, StatementResult, StepError};
 
 /// The results, and an error that is never set. Each result is followed by zero and by SQLite's
-/// code for a failure, or else zero. Release 0.4 reads those as a duration.
+/// code for a failure, or else zero.
 type StoredReply<'a> = (Vec<(StoredResult<'a>, u64, u32)>, Option<String>);
 
 #[derive(Deserialize, Serialize)]

@@ -69,9 +69,6 @@ pub enum ManifestError {
     /// The page count is zero.
     #[error("snapshot manifest has no pages")]
     NoPages,
-    /// The manifest is intact, but has a format that is no longer read.
-    #[error("the snapshot was written by Wallaby 0.2; open it with 0.3 first")]
-    Obsolete,
     /// The settings could not be decoded.
     #[error(transparent)]
     Settings(#[from] SettingsError),
@@ -114,15 +111,12 @@ impl Manifest {
         }
         let mut fields = &bytes[8..];
         let version = fields.get_u32_le();
-        if !(1..=VERSION).contains(&version) {
+        if version != VERSION {
             return Err(ManifestError::UnsupportedVersion(version));
         }
         let (body, crc) = bytes.split_at(bytes.len() - 4);
         if crc32fast::hash(body).to_le_bytes() != crc {
             return Err(ManifestError::ChecksumMismatch);
-        }
-        if version < VERSION {
-            return Err(ManifestError::Obsolete);
         }
         let page_bytes = fields.get_u32_le();
         let page_count = fields.get_u32_le();

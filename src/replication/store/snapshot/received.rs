@@ -14,7 +14,7 @@ use wallaby_pages::{CheckpointRecord, DatabaseSnapshot, Installation, PageHashes
 use wallaby_raft_log::codec::encode_membership;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::Error;
-use wallaby_wal::{ClusterVersion, PageNumber};
+use wallaby_wal::PageNumber;
 
 /// What one attempt at a transfer leaves for the next. Its lock also guards the spool file.
 #[derive(Default)]
@@ -23,8 +23,6 @@ pub struct Resumption {
     pub suspect_pages: BTreeSet<PageNumber>,
     /// The open spool. Indexing it again would read all of it, while the leader's WAL grows.
     pub pages: Option<IncomingPages>,
-    /// The cluster version of the last attempt, which decides how much disk space it needs.
-    pub version: ClusterVersion,
 }
 
 /// A complete, verified snapshot: the received pages, plus a pinned local snapshot that supplies
@@ -83,7 +81,7 @@ impl ReceivedSnapshot {
             }
         }
         drop(base);
-        let spool = pages.finalize(dir, manifest, resumption.version)?;
+        let spool = pages.finalize(dir, manifest)?;
         resumption.suspect_pages.clear();
         Ok(spool)
     }

@@ -4,7 +4,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 53 50 0A 1A` |
-//! | 8 | 4 | version | 2, or 3 if the spool may be consumed |
+//! | 8 | 4 | version | 3; release 0.5.0 writes 2 until the spool is complete |
 //! | 12 | 4 | page size | bytes |
 //! | 16 | ... | records | one per page, in any order |
 //! | ... | ... | trailer | only when complete |
@@ -29,9 +29,9 @@
 //! to `installing`. From then on it is durable state: a node that finds it at startup finishes the
 //! installation first.
 //!
-//! An installation into the main file *consumes* a spool of version 3, so that the node needs space
-//! for only one copy. It saves the manifest as `installing-manifest`, and then repeatedly copies
-//! the last records, syncs the main file, and truncates them. The length is the only cursor.
+//! An installation into the main file *consumes* the spool, so that the node needs space for only
+//! one copy. It saves the manifest as `installing-manifest`, and then repeatedly copies the last
+//! records, syncs the main file, and truncates them. The length is the only cursor.
 
 mod index;
 
@@ -51,7 +51,7 @@ use index::Index;
 use wallaby_mutants::Bug;
 use wallaby_pages::{Directory, DiskTarget, Installation, SpooledBytes, disk_call, disk_sync};
 use wallaby_runtime::error::{Error, REBUILD};
-use wallaby_wal::{ClusterVersion, PageHash, PageNumber, PageSize};
+use wallaby_wal::{PageHash, PageNumber, PageSize};
 
 /// The pages of a snapshot that is being received.
 #[derive(Debug)]
@@ -76,7 +76,7 @@ impl IncomingPages {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(context(error)),
         };
-        let Ok((page_size, _)) = read_header(&file) else {
+        let Ok(page_size) = read_header(&file) else {
             return Ok(None);
         };
         let mut found = Self {
@@ -99,7 +99,7 @@ impl IncomingPages {
     /// `Io` if the file cannot be read, and `Corrupt` if its header is invalid.
     pub fn read_only(path: &Path) -> Result<Self, Error> {
         let file = File::open(path).map_err(Error::io(format!("open {}", path.display())))?;
-        let (page_size, _) = read_header(&file).map_err(|error| Error::Corrupt {
+        let page_size = read_header(&file).map_err(|error| Error::Corrupt {
             what: error.to_string(),
             file: path.to_owned(),
             advice: REBUILD,
@@ -143,7 +143,7 @@ impl IncomingPages {
                 .write(true)
                 .mode(0o600)
                 .open(&path)?;
-            file.write_all_at(&header(page_size, ClusterVersion::V0_4), 0)?;
+            file.write_all_at(&header(page_size), 0)?;
             Ok(file)
         };
         let file = write().map_err(Error::io(format!("write {}", path.display())))?;
@@ -222,7 +222,7 @@ impl IncomingPages {
     /// Rereads and verifies the file header. Blocks.
     pub fn check_header(&self) -> Result<(), HeaderError> {
         match read_header(&self.file)? {
-            (size, _) if size == self.page_size => Ok(()),
+            size if size == self.page_size => Ok(()),
             _ => Err(HeaderError::PageSizeChanged),
         }
     }
@@ -249,13 +249,8 @@ impl IncomingPages {
     /// Appends the manifest, syncs the file and renames it to `installing`. Blocks.
     ///
     /// Applied to the database as of the last checkpoint record, the pages must produce the
-    /// database that `manifest` describes. `version` selects the format.
-    pub(crate) fn finalize(
-        self,
-        dir: &Path,
-        manifest: Manifest,
-        version: ClusterVersion,
-    ) -> Result<Spool, Error> {
+    /// database that `manifest` describes.
+    pub(crate) fn finalize(self, dir: &Path, manifest: Manifest) -> Result<Spool, Error> {
         let installing = dir.join(INSTALLING);
         let encoded = manifest.encode();
         let mut trailer = vec![0; 4];
@@ -264,8 +259,7 @@ impl IncomingPages {
         trailer.extend_from_slice(&encoded);
         let end = self.file_bytes();
         let finalize = || -> io::Result<()> {
-            self.file
-                .write_all_at(&header(self.page_size, version), 0)?;
+            self.file.write_all_at(&header(self.page_size), 0)?;
             self.file.write_all_at(&trailer, end)?;
             self.file.set_len(end + trailer.len() as u64)?;
             disk_call(DiskTarget::Temporary, || self.file.sync_all())?;
@@ -338,10 +332,6 @@ impl IncomingPages {
             source,
         }
     }
-
-    fn is_consumable(&self) -> bool {
-        read_header(&self.file).is_ok_and(|(_, version)| version >= ClusterVersion::V0_5)
-    }
 }
 
 fn no_hashes(dir: &Path) -> Result<SpooledBytes, Error> {
@@ -388,10 +378,9 @@ impl Spool {
             file: path.clone(),
             advice: REBUILD,
         };
-        let manifest = pages.manifest().map_err(|error| match error {
-            TrailerError::Manifest(ManifestError::Obsolete) => Error::Obsolete(path.clone()),
-            error => corrupt(error.to_string()),
-        })?;
+        let manifest = pages
+            .manifest()
+            .map_err(|error| corrupt(error.to_string()))?;
         if manifest.page_size != page_size {
             return Err(corrupt(
                 "header and manifest have different page sizes".to_owned(),
@@ -426,8 +415,8 @@ impl Spool {
             })
     }
 
-    /// Writes the pages to the main file in `dir`. If the spool may be consumed, both together
-    /// grow by at most `step_bytes`. Blocks.
+    /// Writes the pages to the main file in `dir`, and consumes the spool. Both together grow by at
+    /// most `step_bytes`. Blocks.
     pub(crate) fn install(
         self,
         installation: &mut Installation,
@@ -435,10 +424,7 @@ impl Spool {
         step_bytes: u64,
     ) -> Result<(), Error> {
         let Self { pages, manifest } = self;
-        let is_consumable = pages.is_consumable();
-        if is_consumable {
-            write_durably(dir, INSTALLING_MANIFEST, &manifest.encode())?;
-        }
+        write_durably(dir, INSTALLING_MANIFEST, &manifest.encode())?;
         installation.resize(manifest.page_count)?;
         let step = step_bytes / u64::from(pages.page_size.bytes());
         let step = u32::try_from(step).unwrap_or(u32::MAX).max(1);
@@ -456,9 +442,7 @@ impl Spool {
             if !wallaby_mutants::is(Bug::SpoolTruncatedBeforeSync) {
                 installation.sync()?;
             }
-            if is_consumable {
-                pages.truncate(start)?;
-            }
+            pages.truncate(start)?;
             end = start;
         }
         Ok(())
@@ -483,7 +467,7 @@ impl IncomingPages {
     pub fn manifest(&self) -> Result<Manifest, TrailerError> {
         self.trailer().or_else(|error| {
             match fs::read(self.path.with_file_name(INSTALLING_MANIFEST)) {
-                Ok(saved) if self.is_consumable() => Ok(Manifest::decode(&saved)?),
+                Ok(saved) if self.path.ends_with(INSTALLING) => Ok(Manifest::decode(&saved)?),
                 _ => Err(error),
             }
         })
@@ -548,19 +532,15 @@ pub enum TrailerError {
     Missing(#[source] io::Error),
 }
 
-fn header(page_size: PageSize, version: ClusterVersion) -> [u8; HEADER_BYTES] {
-    let version = match version {
-        ClusterVersion::V0_4 => VERSION_0_4,
-        ClusterVersion::V0_5 => VERSION,
-    };
+fn header(page_size: PageSize) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(&MAGIC);
-    header[8..12].copy_from_slice(&version.to_le_bytes());
+    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
     header[12..].copy_from_slice(&page_size.bytes().to_le_bytes());
     header
 }
 
-fn read_header(file: &File) -> Result<(PageSize, ClusterVersion), HeaderError> {
+fn read_header(file: &File) -> Result<PageSize, HeaderError> {
     let mut found = [0; HEADER_BYTES];
     file.read_exact_at(&mut found, 0)
         .map_err(HeaderError::Truncated)?;
@@ -568,13 +548,11 @@ fn read_header(file: &File) -> Result<(PageSize, ClusterVersion), HeaderError> {
     if m != MAGIC {
         return Err(HeaderError::BadMagic);
     }
-    let version = match u32::from_le_bytes([v0, v1, v2, v3]) {
-        VERSION_0_4 => ClusterVersion::V0_4,
-        VERSION => ClusterVersion::V0_5,
-        other => return Err(HeaderError::UnsupportedVersion(other)),
-    };
-    let page_size = PageSize::new(u32::from_le_bytes([s0, s1, s2, s3]));
-    Ok((page_size.ok_or(HeaderError::InvalidPageSize)?, version))
+    let version = u32::from_le_bytes([v0, v1, v2, v3]);
+    if !matches!(version, INCOMPLETE_VERSION | VERSION) {
+        return Err(HeaderError::UnsupportedVersion(version));
+    }
+    PageSize::new(u32::from_le_bytes([s0, s1, s2, s3])).ok_or(HeaderError::InvalidPageSize)
 }
 
 fn record_offset(ordinal: u32, page_size: PageSize) -> u64 {
@@ -630,7 +608,7 @@ pub(crate) const INSTALLING_MANIFEST: &str = "installing-manifest";
 pub const INCOMING: &str = "incoming-pages";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'S', b'P', b'\n', 0x1a];
 const VERSION: u32 = 3;
-const VERSION_0_4: u32 = 2;
+const INCOMPLETE_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 16;
 const RECORD_HEAD_BYTES: usize = 8;
 const HASH_BYTES: u64 = 16;

@@ -334,16 +334,13 @@ impl DatabasesAdmin {
     ///
     /// # Errors
     ///
-    /// The catalog is unavailable, or a node of 0.4, which knows only one key, may still run.
+    /// The catalog is unavailable.
     pub async fn rotate_signing_key(&self, grace: Option<Duration>) -> Result<()> {
         self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
         let settings = self.default.archiving().applied_state()?.settings;
         if settings.catalog.is_none() {
             // The first named database creates the first key.
             return Ok(());
-        } else if grace.is_some() && settings.cluster_version < wallaby_wal::ClusterVersion::V0_5 {
-            let reason = "a grace period needs a finalized upgrade; run `wallaby members finalize`";
-            return Err(DatabaseError::Invalid(reason.to_owned()));
         }
         Tables(&self.catalog.replica().await?)
             .rotate_secret(grace)

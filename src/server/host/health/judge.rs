@@ -133,24 +133,17 @@ impl<'a> Judge<'a> {
 
     /// A node that could not get its data back may be stopped, as the remedies need, but not wiped.
     pub(super) fn judge_capacity(&mut self, node: &str, capacity: Capacity) {
-        let reason = match capacity {
-            Capacity::Sufficient => return,
-            Capacity::NeedsFinalizing => {
-                "until the upgrade is finalized, a wiped node needs space for two copies".to_owned()
-            }
-            Capacity::Lacks(bytes) => {
-                let mib = bytes.div_ceil(1 << 20);
-                format!("the volume of node {node} lacks {mib} MiB for restoring its databases")
-            }
+        let Capacity::Lacks(bytes) = capacity else {
+            return;
         };
+        let mib = bytes.div_ceil(1 << 20);
+        let reason =
+            format!("the volume of node {node} lacks {mib} MiB for restoring its databases");
         if let Some(stop) = self.health.stop.get_mut(node) {
             stop.lower(Verdict::NotIntended, || reason.clone());
         }
         let votes = self.nodes.0.get(node).is_some_and(|node| node.member.voter);
-        if !votes || capacity == Capacity::NeedsFinalizing {
-            return;
-        }
-        if !self.health.fails(Check::DiskSpace, node) {
+        if votes && !self.health.fails(Check::DiskSpace, node) {
             let problem = Problem::warning(
                 format!("Backups are not affected, but {reason}."),
                 "Enlarge the volume, remove other files from it, or run VACUUM after deleting \

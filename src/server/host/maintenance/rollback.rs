@@ -18,15 +18,13 @@ use crate::lifecycle::directory::Directory;
 use crate::lifecycle::machine::{Condition, Event, Need};
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::{Commit, Operations};
-use crate::peers::messages::{CompareSleepers, HOSTS, Review};
+use crate::peers::messages::{CompareSleepers, Review};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
 use wallaby_replica::scrub_files;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_transport::ProtocolVersion;
 use wallaby_wal::ClusterId;
-use wallaby_wal::ClusterVersion::V0_5;
 
 /// Compares this node's sleeping replicas with the other copies of their databases.
 pub(crate) struct RollbackCheck {
@@ -92,10 +90,6 @@ impl RollbackCheck {
 
     async fn compare_with(&self, peer: &str, commits: &[(GroupKey, Commit)]) -> Result<()> {
         for page in commits.chunks(PAGE_REPLICAS) {
-            // A node of release 0.4 does not know the request, and compares once it is upgraded.
-            if self.nodes.peer(peer, HOSTS)?.version() < ProtocolVersion::required_by(V0_5) {
-                break;
-            }
             let request = CompareSleepers(page.to_vec());
             self.compare(self.nodes.call(peer, &request, TIMEOUT).await?)
                 .await;

@@ -39,7 +39,7 @@ pub(crate) struct ReplicaEvidence {
     pub(crate) is_leaderless: bool,
     /// Whether the replica is open, and has not been idle for long enough to be evicted recently.
     pub(crate) is_pinned: bool,
-    /// The name of the pinned database, and what pins it. Release 0.4 sends only the flag.
+    /// The name of the pinned database, and what pins it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) holder: Option<String>,
 }

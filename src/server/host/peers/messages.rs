@@ -18,7 +18,7 @@ use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::PasswordProbe;
-use wallaby_runtime::health::checks::{Effect, Problem, Topic};
+use wallaby_runtime::health::checks::{Problem, Topic};
 use wallaby_runtime::health::promises::Capacity;
 use wallaby_runtime::health::report::{
     Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges,
@@ -343,7 +343,7 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<DatabaseProblem>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveView>,
-    /// Release 0.4 does not send this or any later field.
+    /// The node's `--raft-election-timeout`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) election_timeout: Option<Duration>,
     /// The node's `--leader-priority`, unless that is zero.
@@ -370,29 +370,24 @@ pub(crate) struct Evidence {
     /// is a replica clean if it is neither broken nor in `replicas`.
     pub(crate) has_current_inventory: bool,
     pub(crate) replicas: BTreeMap<GroupId, ReplicaEvidence>,
-    /// All replicas except the clean, sleeping ones. Release 0.4 does not send this.
+    /// All replicas except the clean, sleeping ones. `None` until the node has listed them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) states: Option<BTreeMap<GroupId, ReplicaStatus>>,
     /// `None` until the node has read when its replicas were scrubbed.
     pub(crate) scrubs: Option<ScrubAges>,
     /// The open groups, if they reach `--database-max-open`.
     pub(crate) occupants: Option<Vec<GroupId>>,
-    #[serde(default)]
     pub(crate) capacity: Capacity,
     /// The loads that the node is replicating, by the name of their database.
-    #[serde(default)]
     pub(crate) loads: BTreeMap<String, LoadProgress>,
-    /// The mounts of the named databases that the node leads. Release 0.4 does not send this.
+    /// The mounts of the named databases that the node leads.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) mounts: BTreeMap<String, MountsStatus>,
     /// The progress of each download from the archive.
-    #[serde(default)]
     pub(crate) downloads: Vec<String>,
     /// Whether the node's flags would let it start an empty cluster.
-    #[serde(default)]
     pub(crate) may_start_empty: bool,
     /// What all voters must share. Only the settings that two nodes both report are compared.
-    #[serde(default)]
     pub(crate) settings: BTreeMap<String, String>,
 }
 
@@ -437,14 +432,6 @@ impl DatabaseProblem {
 
     /// Shortens a long list without leaving out anything that the judge needs.
     pub(crate) fn compact(problems: impl Iterator<Item = Self>) -> Vec<Self> {
-        // Release 0.4 does not read `others`, so the problems on which a quorum depends come first.
-        let mut problems = Vec::from_iter(problems);
-        problems.sort_by_key(|found| {
-            !found
-                .check
-                .effect(Some(found.problem.severity))
-                .is_some_and(Effect::impairs)
-        });
         let mut list: Vec<Self> = Vec::new();
         for found in problems {
             let is_long = list.len() >= CAUSES_MAX;

@@ -25,7 +25,8 @@ pub(crate) async fn handle(
     request: Request<Body>,
 ) -> Response<Body> {
     let is_control = parameters.text("version") == Some(CONTROL_VERSION);
-    if parameters.text("version") != Some(VERSION) && !is_control {
+    let has_version = is_control || parameters.text("version") == Some(VERSION);
+    if !has_version || !parameters.flag("describe") {
         let message = format!(
             "this node needs version {VERSION} of the mount protocol; run `wallaby mount` of the \
              same release as the nodes"
@@ -39,8 +40,6 @@ pub(crate) async fn handle(
         client,
         is_control,
         reclaims: parameters.flag("reclaim"),
-        reports: parameters.flag("reports"),
-        describes: parameters.flag("describe"),
         rebinds: parameters.flag("rebind"),
         file: parameters.text("file").and_then(|file| file.parse().ok()),
         uuid: server.record.as_ref().map(|record| record.uuid.into()),

@@ -29,7 +29,7 @@ pub(super) const STORED_TEXTS_MAX: usize = 128;
 pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 2;
-/// The same format, under the number that release 0.4 gives a stream with `query_only`.
+/// The same format, under the number that release 0.5.0 gives a stream with `query_only`.
 const QUERY_ONLY_VERSION: u8 = 3;
 const TAG_BYTES: usize = 32;
 
@@ -72,11 +72,7 @@ impl BatonKey {
     #[must_use]
     pub fn sign(&self, stream: &Stream) -> String {
         let mut bytes = Vec::with_capacity(256);
-        bytes.push(if stream.session.state.is_query_only() {
-            QUERY_ONLY_VERSION
-        } else {
-            VERSION
-        });
+        bytes.push(VERSION);
         bytes.extend_from_slice(&stream.sequence.wrapping_add(1).to_le_bytes());
         put_string(&mut bytes, &stream.session.encode());
         for (id, sql) in &stream.stored {

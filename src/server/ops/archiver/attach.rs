@@ -153,7 +153,7 @@ fn start_timeline(
         retention_seconds: context.options.retention.period.as_secs(),
         created_by: context.database.monitor().status().raft_addr,
         created_at: timestamp::text(timestamp::now()),
-        anchor: Some(EmbeddedAnchor::new(&context.store, state)?),
+        anchor: EmbeddedAnchor::new(&context.store, state)?,
     })?;
     if reason == Reason::Gap {
         context.database.counters().count(NodeCounter::ArchiveGaps);

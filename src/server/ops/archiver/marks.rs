@@ -70,7 +70,7 @@ pub(super) fn record_loss(context: &Context, tree: &TimelineTree) -> Result<(), 
 /// Records a loss if this node has dropped a key, on which a sleeping database may depend. Each
 /// node does so, because only the review after the last restart proves that none needs the key.
 /// The file `archive-keys` has the fingerprints of the node's last keys, one on each line. A new
-/// node takes those in the archive, where release 0.4 has recorded none.
+/// node takes those in the archive.
 pub(super) fn follow_keys(context: &Context) -> Result<(), ArchiveError> {
     let store = &context.store;
     let path = context.database.config().data_dir.join("archive-keys");

@@ -317,7 +317,6 @@ impl Writer {
             Some(ArchiveError::Store(error)) if error.lacks_conditional_put() => CONDITION_REMEDY,
             Some(ArchiveError::Store(wallaby_archive::Error::Key { .. })) => KEY_REMEDY,
             Some(ArchiveError::Store(wallaby_archive::Error::OtherCluster { .. })) => NAME_REMEDY,
-            Some(ArchiveError::Store(wallaby_archive::Error::Obsolete(_))) => OBSOLETE_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
             Some(ArchiveError::Unshared) => UNSHARED_REMEDY,
             _ => STORE_REMEDY,
@@ -518,5 +517,4 @@ const NAME_REMEDY: &str = "Give each cluster its own --archive URL. If the archi
                            --cluster-name NAME`.";
 const UNSHARED_REMEDY: &str = "Let --archive lead to the same store on all nodes; a file:// URL \
                                needs a shared file system.";
-const OBSOLETE_REMEDY: &str = "Restart the nodes with a new --archive URL.";
 const NODE_REMEDY: &str = "Check the cluster's quorum and this node's disk space.";

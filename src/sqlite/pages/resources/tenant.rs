@@ -22,7 +22,6 @@ struct State {
     name: Option<String>,
     has_reserve: bool,
     blocks_writes: AtomicBool,
-    awaits_finalization: AtomicBool,
     temporary_bytes: AtomicU64,
     temporary_bytes_max: Mutex<Option<u64>>,
     release: Mutex<Option<Arc<ReleaseHook>>>,
@@ -92,19 +91,6 @@ impl Tenant {
     /// Sets [`Self::blocks_writes`].
     pub fn set_blocks_writes(&self, blocks_writes: bool) {
         self.0.blocks_writes.store(blocks_writes, Relaxed);
-    }
-
-    /// Whether nodes of the previous release must be able to use what the leader writes.
-    #[must_use]
-    pub fn awaits_finalization(&self) -> bool {
-        self.0.awaits_finalization.load(Relaxed)
-    }
-
-    /// Sets [`Self::awaits_finalization`].
-    pub fn set_awaits_finalization(&self, awaits_finalization: bool) {
-        self.0
-            .awaits_finalization
-            .store(awaits_finalization, Relaxed);
     }
 
     /// Derives the limit for all [`TemporarySpace`] from the size that the database can have.

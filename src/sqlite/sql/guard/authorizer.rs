@@ -611,15 +611,6 @@ impl Guard {
                 Treatment::Change if mode == Mode::Write && self.blocks_writes() => {
                     Err(Denial::WritesBlocked)
                 }
-                // A node of 0.4 would forget the setting.
-                Treatment::Change
-                    if is(action.first, "secure_delete")
-                        && self.tenant.awaits_finalization()
-                        && mode == Mode::Write
-                        && (is(action.second, "fast") || pragmas::is_on(&text(action.second))) =>
-                {
-                    Err(Denial::Unfinalized("PRAGMA secure_delete"))
-                }
                 _ => Ok(()),
             },
             ffi::SQLITE_READ | ffi::SQLITE_SELECT | ffi::SQLITE_RECURSIVE => Ok(()),

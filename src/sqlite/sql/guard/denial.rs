@@ -36,8 +36,6 @@ pub(crate) enum Denial {
          it together with the statements that need it"
     )]
     UnusedPragma(String),
-    #[error("{0} needs a finalized upgrade; run `wallaby members finalize`")]
-    Unfinalized(&'static str),
     #[error("not authorized: VACUUM INTO would write a file on the server")]
     VacuumInto,
     #[error("{WRITES_BLOCKED}")]

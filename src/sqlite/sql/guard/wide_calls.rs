@@ -4,12 +4,10 @@
 use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
-use wallaby_pages::Tenant;
 
 use crate::failure::Failure;
 use crate::functions::can_be_wide;
 use crate::guard::authorizer::Guard;
-use crate::guard::denial::Denial;
 use crate::guard::limits::ARGUMENTS_MAX;
 use crate::schema::strings;
 use crate::text::tokens::{Keyword, Token, Tokens};
@@ -27,9 +25,9 @@ pub(crate) fn are_possible(
     }
     let sql = String::from_utf8_lossy(sql);
     if keyword == Keyword::Define {
-        check_definition(&sql, &guard.tenant)?;
+        check_definition(&sql)?;
     }
-    if has_wide_call(&sql, can_be_wide) {
+    if has_wide_call(&sql) {
         return Ok(true);
     }
     if !guard.may_hide_wide_call() {
@@ -44,22 +42,21 @@ pub(crate) fn are_possible(
     if guard.has_used_temp.load(Ordering::Relaxed) {
         all.extend(definitions("temp")?);
     }
-    Ok(all.iter().any(|sql| has_wide_call(sql, can_be_wide)))
+    Ok(all.iter().any(|sql| has_wide_call(sql)))
 }
 
-/// Checks all definitions of a file that is loaded for the current tenant.
+/// Checks all definitions of a file that is loaded.
 pub(crate) fn check_schema(connection: &Connection) -> Result<(), Failure> {
     let all = strings(
         connection,
         "SELECT sql FROM sqlite_schema WHERE sql NOT NULL",
         &[],
     )?;
-    all.iter()
-        .try_for_each(|sql| check_definition(sql, &Tenant::current()))
+    all.iter().try_for_each(|sql| check_definition(sql))
 }
 
 /// Rejects a wide call in a table or an index, whose use SQLite does not report.
-fn check_definition(sql: &str, tenant: &Tenant) -> Result<(), Failure> {
+fn check_definition(sql: &str) -> Result<(), Failure> {
     let head = || Tokens::new(sql).take_while(|token| *token != Token::Symbol(b'('));
     let kind = head().find(|token| {
         ["INDEX", "TABLE", "TRIGGER", "VIEW"]
@@ -67,36 +64,18 @@ fn check_definition(sql: &str, tenant: &Tenant) -> Result<(), Failure> {
             .any(|kind| token.is_word(kind))
     });
     let is_reported = kind.is_some_and(|kind| kind.is_word("TRIGGER") || kind.is_word("VIEW"));
-    if !is_reported && head().any(|token| token.is_word("SELECT")) {
-        // CREATE TABLE AS stores no expression.
+    // CREATE TABLE AS stores no expression.
+    if is_reported || head().any(|token| token.is_word("SELECT")) || !has_wide_call(sql) {
         return Ok(());
     }
-    let message = if tenant.awaits_finalization() && has_wide_call(sql, is_variadic) {
-        // A node of 0.4 could not load the schema.
-        Denial::Unfinalized("a call with so many arguments in the schema").to_string()
-    } else if !is_reported && has_wide_call(sql, can_be_wide) {
-        format!(
-            "in a table or an index, functions such as json_set and max take at most \
-             {ARGUMENTS_MAX} arguments; nest several calls"
-        )
-    } else {
-        return Ok(());
-    };
+    let message = format!(
+        "in a table or an index, functions such as json_set and max take at most {ARGUMENTS_MAX} \
+         arguments; nest several calls"
+    );
     Err(Failure::new(ffi::SQLITE_ERROR, message))
 }
 
-/// Other names before a long list are tables or keywords.
-fn is_variadic(name: &[u8]) -> bool {
-    let name = name.to_ascii_lowercase();
-    can_be_wide(&name)
-        || name.starts_with(b"json")
-        || matches!(
-            &name[..],
-            b"coalesce" | b"concat" | b"concat_ws" | b"if" | b"iif"
-        )
-}
-
-fn has_wide_call(sql: &str, can_be_wide: fn(&[u8]) -> bool) -> bool {
+fn has_wide_call(sql: &str) -> bool {
     // The arguments so far within each open parenthesis, if that belongs to such a function.
     let mut open: Vec<Option<i32>> = Vec::new();
     let mut name = "";

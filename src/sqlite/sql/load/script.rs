@@ -179,7 +179,7 @@ fn foreign_keys_pragma(sql: &str) -> Option<bool> {
     value.filter(|_| is_match).map(is_on)
 }
 
-/// Dumps from sqlite3, rqlite and earlier versions of Wallaby clear `sqlite_sequence` even if they
+/// Dumps from sqlite3 and rqlite clear `sqlite_sequence` even if they
 /// contain no AUTOINCREMENT table that would create it.
 fn clears_missing_sequence(connection: &Connection, sql: &str) -> bool {
     matches!(

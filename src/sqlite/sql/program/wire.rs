@@ -1,8 +1,8 @@
 //! The encoding of a [`Program`] or a [`Segment`] between nodes.
 //!
-//! Version 0.3.0 defined one record with the fields of both APIs. The sender gives the fields of
-//! the other API their default values, and the receiver ignores them. Only the choice of strict
-//! quotes is in the session's state for both.
+//! One record has the fields of both APIs. The sender gives the fields of the other API their
+//! default values, and the receiver ignores them. Only the choice of strict quotes is in the
+//! session's state for both.
 
 use std::time::Duration;
 

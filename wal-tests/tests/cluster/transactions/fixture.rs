@@ -23,11 +23,6 @@ pub(crate) fn start(tune: impl Fn(&mut HostConfig)) -> (InProcessCluster, usize)
     let cluster = InProcessCluster::start(3, 0, tune);
     let leader = cluster.wait_leader();
     let _ = cluster.commit(leader, &["CREATE TABLE t(n INTEGER)"]);
-    // A BEGIN takes the lock on a follower that has not saved the cluster version yet.
-    let finalized = cluster.at(leader, |node| async move {
-        node.admin().finalize_upgrade(WAIT_TIMEOUT, None).await
-    });
-    cluster.join(finalized).unwrap();
     cluster.wait_converged();
     (cluster, leader)
 }

@@ -223,18 +223,6 @@ fn definitions_may_have_many_arguments() {
 }
 
 #[test]
-fn what_the_previous_release_cannot_use_awaits_finalization() {
-    let mut fixture = Fixture::plain("CREATE TABLE t(a)");
-    let view = format!("CREATE VIEW v AS SELECT json_array({}1)", "1, ".repeat(127));
-    for sql in [&view, "PRAGMA secure_delete=ON"] {
-        wallaby_pages::Tenant::current().set_awaits_finalization(true);
-        fails(&mut fixture, sql, "needs a finalized upgrade");
-        wallaby_pages::Tenant::current().set_awaits_finalization(false);
-        succeeds(&mut fixture, sql);
-    }
-}
-
-#[test]
 fn drop_that_leaves_an_orphan_fails_alone() {
     // SQLite loads this schema, but DROP TABLE compares the name exactly, and leaves the index.
     let mut fixture = Fixture::plain(

@@ -115,10 +115,10 @@ fn offering(node: u64, (oldest, newest): (u8, u8)) -> EndpointOptions {
 #[tokio::test(flavor = "multi_thread")]
 async fn highest_common_version_is_used() {
     for (one, other, common) in [
-        ((3, 3), (3, 3), 3),
-        ((3, 4), (3, 3), 3),
-        ((3, 4), (4, 5), 4),
-        ((3, 9), (5, 6), 6),
+        ((5, 5), (5, 5), 5),
+        ((5, 6), (5, 5), 5),
+        ((5, 6), (6, 7), 6),
+        ((5, 11), (7, 8), 8),
     ] {
         for (dialing, accepting) in [(one, other), (other, one)] {
             let (bob, observed) = serving(&offering(BOB, accepting));
@@ -137,14 +137,14 @@ async fn highest_common_version_is_used() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_version_ends_the_connections_of_an_older_release() {
-    let (old, new) = ((3, 4), (4, 5));
+    let (old, new) = ((5, 5), (5, 6));
     for (dialing, accepting) in [(old, new), (new, old), (new, new)] {
         let (bob, _observed) = serving(&offering(BOB, accepting));
         let alice = Endpoint::bind(&offering(ALICE, dialing)).unwrap();
         let peer = alice.peer(&bob.local_addr().to_string(), Some(BOB));
         echo(&peer, b"before").await.unwrap();
         let finalized = if dialing == new { &alice } else { &bob };
-        finalized.set_cluster_version(wallaby_wal::ClusterVersion::V0_5);
+        finalized.set_cluster_version(wallaby_wal::ClusterVersion(6));
         for attempt in [b"on the connection", b"on a new one, too"] {
             assert_eq!(echo(&peer, attempt).await.is_ok(), dialing == accepting);
         }
@@ -153,7 +153,7 @@ async fn cluster_version_ends_the_connections_of_an_older_release() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disjoint_versions_are_reported_on_both_sides() {
-    let (old, new) = (((2, 2), "version 2"), ((3, 4), "versions 3 to 4"));
+    let (old, new) = (((5, 5), "version 5"), ((6, 7), "versions 6 to 7"));
     for (dialing, accepting) in [(old, new), (new, old)] {
         let (bob, observed) = serving(&offering(BOB, accepting.0));
         let alice = Endpoint::bind(&offering(ALICE, dialing.0)).unwrap();

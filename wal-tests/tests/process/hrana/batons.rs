@@ -132,14 +132,12 @@ fn stream_continues_in_another_cluster_without_its_transaction() {
 
 #[test]
 fn open_transactions_appear_in_status_and_metrics() {
-    let cluster = start(1, &["-libsql-redirect"]);
-    assert!(cluster.log_text(0).contains("libsql-redirect"));
+    let cluster = start(1, &[]);
     let address = cluster.address(0);
     let mut streams = [Stream::new(), Stream::new(), Stream::new()];
     let modes = ["IMMEDIATE", "READONLY", "READONLY"];
     for (stream, mode) in streams.iter_mut().zip(modes) {
         stream.execute(address, &format!("BEGIN {mode}")).unwrap();
-        assert_eq!(stream.base_url, None, "the flag is ignored");
     }
     let status = cluster.client().json(address, "/status?key=transactions");
     let status = status.unwrap();

@@ -108,7 +108,7 @@ fn empty_database_needs_create_and_an_emptied_one_needs_more() {
 
     mount.run_script("rm mnt/a.db.wallaby").unwrap();
     assert_refused(with(mount, "MNT/a.db"), OTHER);
-    // Without the copy of the record too, the placeholder is that of release 0.4.
+    // Without the copy of the record too, the placeholder only says that there was data.
     mount.run_script("sed -i 1q mnt/a.db").unwrap();
     assert_refused(with(mount, "-database a MNT/a.db"), EMPTY);
     execute(address, "a", SCHEMA);

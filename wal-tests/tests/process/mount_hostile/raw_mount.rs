@@ -33,7 +33,7 @@ impl RawMount {
         let headers = format!("Host: {address}\r\nTransfer-Encoding: chunked\r\n");
         write!(
             stream,
-            "POST {PATH}?version={VERSION} HTTP/1.1\r\n{headers}\r\n"
+            "POST {PATH}?version={VERSION}&describe HTTP/1.1\r\n{headers}\r\n"
         )?;
         let (mut stream, mut head) = (BufReader::new(stream), String::new());
         while stream.read_line(&mut head)? > 2 {}

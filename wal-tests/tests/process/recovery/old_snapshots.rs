@@ -171,39 +171,6 @@ fn new_addresses_do_not_hide_old_snapshots() {
     expect_report_and_recover(cluster);
 }
 
-#[test]
-fn old_snapshots_are_noticed_before_an_upgrade_is_finalized() {
-    let example = unpack("0.4.0");
-    let mut cluster =
-        ProcessCluster::prepare(3, &Formation::Join, &["-confirm-move", "-archive=off"]);
-    copy(&example.path().join("stopped"), cluster.data_dir(0));
-    cluster.start_all(&Formation::Join);
-    execute(cluster.address(0), "default", "DROP TABLE t");
-    let mut cluster = put_back_snapshots(cluster, false);
-    start_elsewhere(&mut cluster);
-    purge_elsewhere(&cluster);
-    expect_report_and_recover(cluster);
-}
-
-#[test]
-fn old_snapshots_are_noticed_by_a_node_that_was_just_upgraded() {
-    let mut cluster = majority_on_old_snapshots(false);
-    cluster.start_node(0);
-    cluster.wait_problem(0, "available", &[]);
-    cluster.stop(0);
-    // Release 0.4 saves the settings without a version vector.
-    let path = cluster.data_dir(0).join("settings");
-    let saved = std::fs::read(&path).unwrap();
-    let settings = wallaby_wal::Settings::decode(&saved[4..saved.len() - 4]).unwrap();
-    let mut bytes = [&saved[..4], &settings.encode()].concat();
-    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-    assert!(bytes.len() < saved.len());
-    std::fs::write(&path, bytes).unwrap();
-    start_elsewhere(&mut cluster);
-    purge_elsewhere(&cluster);
-    expect_report_and_recover(cluster);
-}
-
 /// The current replica has the higher index, and the old majority only reads.
 #[test]
 fn sleeper_with_the_newer_history_stays_reported() {

@@ -3,40 +3,19 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::mount::{self, Mount};
 use wal_tests::process::{self, run};
 use wal_tests::third_party::copy;
-use wal_tests::{databases, marked, scratch};
+use wal_tests::{databases, scratch};
 
 use super::fixture::{
-    Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy, wait_problem,
+    Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy,
 };
-use crate::disk_full::Disk;
 use crate::security::raw;
-
-#[test]
-fn data_directories_of_0_3_0_open() {
-    open_data_directories("0.3.0");
-}
-
-#[test]
-fn archives_of_0_3_0_restore_and_continue() {
-    continue_archives("0.3.0");
-}
-
-#[test]
-fn data_directories_of_0_4_0_open() {
-    open_data_directories("0.4.0");
-}
-
-#[test]
-fn archives_of_0_4_0_restore_and_continue() {
-    continue_archives("0.4.0");
-}
 
 #[test]
 fn data_directories_of_0_5_0_open() {
@@ -48,181 +27,70 @@ fn archives_of_0_5_0_restore_and_continue() {
     continue_archives("0.5.0");
 }
 
-/// The new member replays the whole log, in which 0.2 has turned foreign keys on.
 #[test]
-fn directory_that_0_3_0_upgraded_opens_and_replicates() {
-    let example = unpack("0.3.0-upgraded");
-    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &["-confirm-move"]);
-    copy(&example.path().join("node"), cluster.data_dir(0));
-    cluster.start_all(&Formation::Join);
-    insert(&mut cluster, 6);
-    check_data(&mut cluster, 6);
-    let _ = cluster.wait_converged();
-    for address in cluster.addresses() {
-        let sql = "SELECT * FROM pragma_foreign_keys";
-        assert_eq!(
-            cluster.client().query(&address, "none", sql),
-            Ok(vec![vec![json!(1)]])
-        );
+fn named_databases_and_interrupted_joins_of_0_5_0_continue() {
+    let example = unpack("0.5.0-cluster");
+    let archive = Archive::new();
+    copy(&example.path().join("archive"), &archive.path("archive"));
+    for name in NAMED {
+        assert_eq!(archive.restore(&["-database", name]).unwrap().0, [1]);
     }
+    let flags = ["-confirm-move", "-archive", &archive.url];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
+    for (node, folder) in MEMBERS.iter().enumerate() {
+        copy(&example.path().join(folder), cluster.data_dir(node));
+    }
+    cluster.start_all(&Formation::Join);
+    insert(&mut cluster, 2);
+    assert_eq!(rows(&mut cluster), [1, 2]);
+    for name in NAMED {
+        databases::execute(cluster.address(1), name, "INSERT INTO t VALUES(2)");
+        let found = databases::query(cluster.address(2), name, "SELECT v FROM t");
+        assert_eq!(found, json!([[1], [2]]));
+        archive.wait_rows(&mut cluster, &["-database", name], &[1, 2]);
+    }
+    let _ = cluster.assert_identical();
+    for node in 0..3 {
+        // A rebuild would hide that a file could not be read.
+        assert!(!cluster.log_text(node).contains("new Raft ID"));
+        assert!(!has_log_suffix(cluster.data_dir(node)));
+    }
+    let resumed = (cluster.log_text(2).lines())
+        .any(|line| line.contains("receiving snapshot") && !line.contains("kept=0"));
+    assert!(resumed, "{}", cluster.log_text(2));
 }
 
 #[test]
-fn upgraded_cluster_keeps_its_version_until_it_is_finalized() {
-    let example = unpack("0.3.0-upgraded");
-    let flags = ["-confirm-move", "-log-segment=1048576", "-log-tail=0"];
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
-    copy(&example.path().join("node"), cluster.data_dir(0));
-    cluster.start_all(&Formation::Join);
-    // Release 0.4.0 reads only version 2 of the identity file.
-    let formats = |cluster: &ProcessCluster| {
-        [0, 1, 2].map(|node| fs::read(cluster.data_dir(node).join("identity")).unwrap()[8])
-    };
+fn finalizing_needs_every_member() {
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let host = cluster.address(1).to_owned();
     let finalize = || printed(&run(&["members", "finalize", "-yes", "-host", &host]));
-    let status = || printed(&run(&["status", "-wait-seconds=60", "-host", &host])).unwrap();
-    assert_contains(&status(), "wallaby members finalize");
-
+    assert_contains(&finalize().unwrap(), "The upgrade is finalized.");
     assert!(cluster.stop(2).success());
     assert_contains(&finalize().unwrap_err(), "node3 does not respond");
-    assert_eq!(formats(&cluster), [2; 3]);
-
-    // The node returns with an empty disk, which is too small for two copies.
-    databases::execute(&host, "default", "CREATE TABLE large(v)");
-    for _ in 0..12 {
-        databases::execute(
-            &host,
-            "default",
-            "INSERT INTO large VALUES(zeroblob(4000000))",
-        );
-    }
-    for address in &cluster.addresses()[..2] {
-        cluster
-            .client()
-            .post(address, "/snapshot", "", b"")
-            .unwrap();
-    }
-    let disk = Disk::mount(cluster.data_dir(2), 84 << 20);
-    cluster.start_node(2);
-    match disk {
-        Some(_) => cluster.wait_log(2, "cannot catch up"),
-        None => cluster.wait_ready(2),
-    }
-    assert_contains(&finalize().unwrap(), "The upgrade is finalized.");
-    assert_eq!(formats(&cluster), [3; 3]);
-    assert!(!status().contains("finalize"));
-    insert(&mut cluster, 6);
-    check_data(&mut cluster, 6);
 }
 
 #[test]
-fn file_is_one_transaction_until_the_upgrade_is_finalized() {
-    let example = unpack("0.3.0-upgraded");
-    let flags = ["-confirm-move", "-max-transaction-bytes=1048576"];
-    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
-    copy(&example.path().join("node"), cluster.data_dir(0));
-    start(&mut cluster);
-    let host = cluster.address(0);
-    let load = |rows| {
-        let file = marked::file(scratch::on_disk().path(), rows, rows);
-        let response = cluster.client().post(host, "/db/load", "", &file).unwrap();
-        let count = databases::query(host, "default", "SELECT count(*) FROM a");
-        (response.body, count)
-    };
-    assert_eq!(load(100).1, json!([[100]]));
-    let (error, count) = load(300);
-    assert_contains(&error, "members finalize");
-    assert_eq!(count, json!([[100]]));
-    let holder = Mount::is_available().then(|| {
-        let mut holder = Mount::prepare(&cluster.addresses(), &[], &["sleep", "600"]);
-        holder.spawn();
-        holder.wait_log("started the command");
-        holder
-    });
-    printed(&run(&["members", "finalize", "-yes", "-host", host])).unwrap();
-    // An application that runs through the finalization claims the database too.
-    if let Some(mut holder) = holder {
-        mount::wait("the claim", || {
-            cluster.log_text(0).contains("recorded the file name")
+fn directory_from_before_0_5_0_is_rejected_unchanged() {
+    for identity_version in [1, 2] {
+        let example = unpack("0.5.0");
+        let original = example.path().join("killed");
+        rewrite(&original.join("identity"), |bytes| {
+            bytes[8] = identity_version
         });
-        holder.stop();
-        let mut other = Mount::prepare(&cluster.addresses(), &[], &["true"]);
-        let path = other.file("other").display().to_string();
-        other
-            .command_line
-            .splice(6.., [path, "--".into(), "true".into()]);
-        other.spawn();
-        assert!(!other.wait_end().success());
-        assert_contains(&other.log_text(), "another file name");
-    }
-    assert_eq!(load(300).1, json!([[300]]));
-}
-
-/// Version 0.3 converts the identity and the settings, and may have got to only one of them.
-#[test]
-fn directory_of_0_2_is_rejected_unchanged() {
-    for unconverted in ["identity", "settings"] {
-        let example = unpack("0.3.0-upgraded");
-        let original = example.path().join("node");
-        let file = original.join(unconverted);
-        if unconverted == "identity" {
-            let mut bytes = fs::read(&file).unwrap();
-            bytes.truncate(bytes.len() - 4);
-            bytes[8] = 1;
-            bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
-            fs::write(file, bytes).unwrap();
-        } else {
-            fs::remove_file(file).unwrap();
-        }
+        rewrite(&original.join("settings"), |bytes| {
+            let mut settings = wallaby_wal::Settings::decode(&bytes[4..]).unwrap();
+            settings.cluster_version = None;
+            bytes.splice(4.., settings.encode());
+        });
         // With a peer to copy from, corruption would start a rebuild.
         let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-join", "127.0.0.1:1"]);
         copy(&original, cluster.data_dir(0));
         cluster.start_node(0);
         assert!(!cluster.wait_end(0).success());
-        assert_contains(&cluster.log_text(0), OBSOLETE);
+        assert_contains(&cluster.log_text(0), "restore a backup");
         assert_same_files(&original, cluster.data_dir(0));
     }
-}
-
-#[test]
-fn archived_objects_of_0_2_are_rejected_unchanged() {
-    let example = unpack("0.3.0-upgraded");
-    let archive = Archive::new();
-    copy(&example.path().join("plain"), &archive.path("archive"));
-    // The newest state needs only what 0.3.0 has written.
-    assert_eq!(archive.restore(&[]).unwrap().0, [1, 2, 3, 4, 5]);
-    assert_contains(&archive.run(&["verify"]).unwrap_err(), OBSOLETE);
-
-    // Version 0.3.0 took over at index 0x1a.
-    for object in archive.objects("") {
-        let name = object.file_name().unwrap().to_str().unwrap();
-        if name.contains("1a") || name.contains("1b") {
-            fs::remove_file(object).unwrap();
-        }
-    }
-    copy(&archive.path("archive"), &archive.path("original"));
-    assert_contains(&archive.restore(&[]).unwrap_err(), OBSOLETE);
-    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-confirm-move"]);
-    cluster
-        .arguments(0)
-        .insert(0, format!("-archive={}", archive.url));
-    copy(&example.path().join("node"), cluster.data_dir(0));
-    start(&mut cluster);
-    wait_problem(&mut cluster, "archive", OBSOLETE);
-    assert!(cluster.stop(0).success());
-    assert_same_files(&archive.path("original"), &archive.path("archive"));
-
-    let remedy = Archive::new();
-    cluster.arguments(0)[0] = format!("-archive={}", remedy.url);
-    start(&mut cluster);
-    remedy.extend(&mut cluster, 6);
-}
-
-#[test]
-fn archives_from_before_0_2_0_are_rejected() {
-    for_each_archive("1dfc4b3", |archive, flags| {
-        assert_contains(&archive.restore(flags).unwrap_err(), OBSOLETE);
-    });
 }
 
 /// Upgrades three nodes in place: one that was stopped, and two that were killed.
@@ -274,15 +142,87 @@ fn store_example_by_hand() {
         }
         copy(&archive.path("archive"), &path(folder));
     }
-    tar(
-        example.path(),
-        &["--owner=0", "--group=0", "-czf", &file, "."],
+    pack(example.path(), &file);
+}
+
+#[test]
+#[ignore = "writes a new example; see stored/README.md"]
+fn store_cluster_example_by_hand() {
+    let [old, file] = ["WAL_OLD_BINARY", "WAL_EXAMPLE"].map(|it| std::env::var(it).expect(it));
+    let archive = Archive::new();
+    let flags = ["-archive", &archive.url, "-database-sleep-after=2s"];
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &flags);
+    cluster.use_binary(Path::new(&old));
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    insert(&mut cluster, 1);
+    let leader = cluster.address(0).to_owned();
+    let large = "CREATE TABLE large AS SELECT zeroblob(20000000)";
+    databases::execute(&leader, "default", large);
+    for name in NAMED {
+        databases::create(&leader, name);
+        databases::execute(&leader, name, "CREATE TABLE t(v); INSERT INTO t VALUES(1)");
+        archive.wait_rows(&mut cluster, &["-database", name], &[1]);
+    }
+    databases::wait_asleep(&mut cluster, &databases::record(&leader, "asleep"));
+    // A new member can only catch up from a snapshot.
+    cluster.wait("a purge", |cluster| {
+        let client = cluster.client();
+        drop(client.post(&leader, "/snapshot?trailing_logs=0", "", b""));
+        let purged = client.json(&leader, "/status?key=wallaby.purged_index")?;
+        (purged.as_u64() > Some(0))
+            .then_some(())
+            .ok_or_else(String::new)
+    });
+    kill_when(&mut cluster, 1, has_log_suffix);
+    kill_when(&mut cluster, 2, |dir| {
+        fs::metadata(dir.join("incoming-pages")).is_ok_and(|it| it.len() > 1 << 20)
+    });
+    databases::execute(&leader, "awake", "UPDATE t SET v = 1");
+    cluster.kill(0);
+    let example = scratch::on_disk();
+    for (node, folder) in MEMBERS.iter().enumerate() {
+        copy(cluster.data_dir(node), &example.path().join(folder));
+    }
+    copy(&archive.path("archive"), &example.path().join("archive"));
+    pack(example.path(), &file);
+}
+
+/// Starts a node, and kills it as soon as its data directory is in a state that passes quickly.
+fn kill_when(cluster: &mut ProcessCluster, node: usize, is_in_state: impl Fn(&Path) -> bool) {
+    cluster.start_node(node);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !is_in_state(cluster.data_dir(node)) && Instant::now() < deadline {}
+    cluster.kill(node);
+    assert!(
+        is_in_state(cluster.data_dir(node)),
+        "too late; run this again"
     );
 }
 
+/// Whether the default database has a segment named `*.log`.
+fn has_log_suffix(dir: &Path) -> bool {
+    let mut files = fs::read_dir(dir.join("log"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    files.any(|file| file.path().extension().is_some_and(|it| it == "log"))
+}
+
+/// Changes a file that ends with its CRC-32.
+fn rewrite(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes.truncate(bytes.len() - 4);
+    change(&mut bytes);
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    fs::write(file, bytes).unwrap();
+}
+
+/// The data directories and the named databases of the example of a cluster.
+const MEMBERS: [&str; 3] = ["leader", "joining", "receiving"];
+const NAMED: [&str; 2] = ["asleep", "awake"];
 /// The data directories of an example, each with the last row of its table `t`.
 const STATES: [(&str, i64); 3] = [("killed", 2), ("stopped", 3), ("restarted", 4)];
-const OBSOLETE: &str = "with 0.3 first";
 const SMALL_ENTRIES: [&str; 2] = ["-entry-bytes", "131072"];
 
 /// Starts the cluster with `binary`, changes its settings, and writes each version of the delta.
@@ -403,7 +343,11 @@ fn assert_same_files(expected: &Path, found: &Path) {
     printed(&output.unwrap()).unwrap();
 }
 
-pub(super) fn unpack(version: &str) -> scratch::Dir {
+fn pack(dir: &Path, file: &str) {
+    tar(dir, &["--owner=0", "--group=0", "-czf", file, "."]);
+}
+
+fn unpack(version: &str) -> scratch::Dir {
     let dir = scratch::on_disk();
     let file = format!("{}/stored/{version}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     tar(dir.path(), &["-xzf", &file]);

@@ -39,7 +39,6 @@ use wallaby_sql::{
     RandomSecret, Replay, ReplayMode, Segment, Step, StepAction, StepError, StepOutcome, Stop,
 };
 use wallaby_store::transaction::{ended_earlier, expired};
-use wallaby_wal::ClusterVersion;
 
 impl Runner {
     /// When the transaction that the first step begins is to take the write lock. Records the
@@ -50,14 +49,13 @@ impl Runner {
         let Some((begin, requested)) = first.zip(first.and_then(Step::locking)) else {
             return Locking::Immediate;
         };
-        let is_outdated = slot.endpoint.cluster_version() < ClusterVersion::V0_5;
         let is_left_open = self.stop == Stop::NeedsTransaction;
         if requested == Locking::Concurrent || self.client.session_options().is_concurrent {
             let replica = slot.replica().ok();
             let cache = replica.as_ref().map(|replica| &replica.store.reply_cache);
             let reason = if is_left_open {
                 "left_open"
-            } else if is_outdated || cache.is_some_and(|cache| cache.may_reject_decisions()) {
+            } else if cache.is_some_and(|cache| cache.may_reject_decisions()) {
                 "upgrade"
             } else {
                 return Locking::Concurrent;
@@ -70,9 +68,7 @@ impl Runner {
                 counters.count(NodeCounter::TransactionFallbacks);
             }
         }
-        if is_outdated || is_left_open {
-            Locking::Immediate
-        } else if requested != Locking::Immediate && self.segment.steps.len() == 1 {
+        if !is_left_open && requested != Locking::Immediate && self.segment.steps.len() == 1 {
             Locking::Deferred
         } else {
             Locking::Immediate

@@ -59,9 +59,7 @@ fn resumes_and_keeps_latest_page_version() {
         incoming.file_bytes(),
         incoming.file.metadata().unwrap().len()
     );
-    let spool = incoming
-        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
-        .unwrap();
+    let spool = incoming.finalize(dir.path(), manifest()).unwrap();
     assert_eq!(
         found(&spool),
         [(2, 2), (5, 5), (7, 7)],
@@ -96,25 +94,6 @@ fn pages_are_found_when_their_hashes_are_on_disk() {
 }
 
 #[test]
-fn spool_of_0_2_is_not_corrupt() {
-    let dir = tempfile::tempdir().unwrap();
-    let incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
-    let spool = incoming
-        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
-        .unwrap();
-    let mut bytes = fs::read(spool.path()).unwrap();
-    let start = bytes.len() - manifest().encode().len();
-    bytes.truncate(bytes.len() - 4);
-    bytes[start + 8] = 1;
-    bytes.extend(crc32fast::hash(&bytes[start..]).to_le_bytes());
-    fs::write(spool.path(), bytes).unwrap();
-    assert!(matches!(
-        Spool::pending(dir.path()),
-        Err(Error::Obsolete(_))
-    ));
-}
-
-#[test]
 fn reread_detects_bit_flips() {
     let dir = tempfile::tempdir().unwrap();
     let mut incoming = IncomingPages::create(dir.path(), SIZE).unwrap();
@@ -146,9 +125,7 @@ fn corrupt_spool_resumes_valid_prefix_but_is_not_installed() {
     for number in 1..=3 {
         incoming.put(page(number), &image(7)).unwrap();
     }
-    let _ = incoming
-        .finalize(dir.path(), manifest(), ClusterVersion::CURRENT)
-        .unwrap();
+    let _ = incoming.finalize(dir.path(), manifest()).unwrap();
     let whole = fs::read(dir.path().join(INSTALLING)).unwrap();
     let record = RECORD_HEAD_BYTES + SIZE.len();
     for length in (0..whole.len()).step_by(509).chain([whole.len() - 1]) {
@@ -189,7 +166,7 @@ fn install(dir: &Path, spool: Spool) -> Result<(), Error> {
 
 /// Finalizes a spool whose 8 pages are filled with their number plus 1, which gives page 1 the
 /// format versions of WAL mode. A ninth is left from a larger database.
-fn complete(dir: &Path, version: ClusterVersion) -> Spool {
+fn complete(dir: &Path) -> Spool {
     let mut incoming = IncomingPages::create(dir, SIZE).unwrap();
     let mut hash = DatabaseHash::default();
     for number in [5_u8, 8, 2, 9, 4, 3, 7, 1, 6] {
@@ -201,7 +178,7 @@ fn complete(dir: &Path, version: ClusterVersion) -> Spool {
         }
     }
     incoming
-        .finalize(dir, Manifest { hash, ..manifest() }, version)
+        .finalize(dir, Manifest { hash, ..manifest() })
         .unwrap()
 }
 
@@ -211,22 +188,10 @@ fn assert_installed(dir: &Path) {
 }
 
 #[test]
-fn spool_stays_whole_for_the_previous_release() {
-    let dir = tempfile::tempdir().unwrap();
-    let spool = complete(dir.path(), ClusterVersion::V0_4);
-    let before = fs::read(spool.path()).unwrap();
-    install(dir.path(), spool).unwrap();
-    assert_installed(dir.path());
-    assert_eq!(before[8], 2);
-    assert!(fs::read(dir.path().join(INSTALLING)).unwrap() == before);
-    assert!(!dir.path().join(INSTALLING_MANIFEST).exists());
-}
-
-#[test]
 fn consumed_spool_resumes_unless_a_record_is_lost() {
     for is_lost in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let spool = complete(dir.path(), ClusterVersion::CURRENT);
+        let spool = complete(dir.path());
         let file = spool.pages.file.try_clone().unwrap();
         let offset = record_offset(2, SIZE) + 100;
         file.write_all_at(&[0], offset).unwrap();
