@@ -8,4 +8,5 @@ pub(crate) mod liveness;
 pub mod resignation;
 pub mod rounds;
 pub mod slow_disk;
+pub mod successor;
 pub mod transfer;

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `raft` | openraft's handle and configuration |
 //! | `peers` | the Raft messages that this node sends and receives, including snapshots |
-//! | `leadership` | elections, heartbeats, ReadIndex, and giving up leadership |
+//! | `leadership` | elections, heartbeats, ReadIndex, giving up leadership, and to whom |
 //! | `members` | forming the group, changing its members, and their progress and disk space |
 //! | `rollback` | protects a replica from a majority that has gone back in time |
 //! | `cluster` | joining and recovering the cluster, which the default database's group defines |

@@ -68,7 +68,7 @@ pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::{DirectoryLock, Resources, Slot};
 pub use wallaby_consensus::cluster::remains::Reach;
-pub use wallaby_consensus::leadership::host_heartbeats;
+pub use wallaby_consensus::leadership::{host_heartbeats, successor};
 pub use wallaby_raft_log::log::SegmentName;
 pub use wallaby_store::commit::stages::Stage;
 pub use wallaby_store::commit::traced::{TracedStage, TracedStages};

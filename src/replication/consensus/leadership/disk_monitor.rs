@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::error::StepDownError;
+use crate::leadership::successor::{Reason, choose};
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::members::progress::MembersProgress;
-use crate::raft::membership;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
@@ -76,34 +76,23 @@ impl DiskMonitor {
         }
     }
 
-    /// Transfers leadership to a responsive voter with enough disk space, if there is one. Without
-    /// that condition, nodes that are all low on space would pass leadership around forever.
+    /// Transfers leadership to a voter with enough disk space, if there is one.
     async fn step_down_for_disk_space(&self) {
         // The file of a running load fills this disk, and would fill the successor's as well.
         if self.watches.load_progress().is_some() {
             return;
         }
-        let me = self.consensus.raft_id();
-        let config = membership(self.consensus.raft());
-        // Disks of the same size fill up together, so the successor must be well above its reserve.
-        let wanted_bytes = reserve(&self.options) / 4 * 5;
-        let is_suitable = |id: u64| {
-            let has_margin = self
-                .progress
-                .offered(id)
-                .is_some_and(|offered| offered.free_bytes >= wanted_bytes);
-            self.consensus.is_responsive(id) && self.progress.has_disk_space(id) && has_margin
+        let reserve_bytes = reserve(&self.options);
+        let reason = Reason::FullDisk { reserve_bytes };
+        let Some(successor) = choose(reason, self.progress.candidates()) else {
+            return;
         };
-        let successor = config
-            .voter_ids()
-            .find(|voter| *voter != me && is_suitable(*voter));
-        let Some(successor) = successor else { return };
         // The successor's report may be seconds old. A purge request makes it measure again.
         let members = self.consensus.known_members();
         if let Some(member) = members.iter().find(|member| member.raft_id == successor) {
             self.progress.purge_member(member, 1).await;
         }
-        if !is_suitable(successor) {
+        if !self.progress.candidate(successor).is_eligible(reason) {
             return;
         }
         let name = self.consensus.name_of(successor);

@@ -5,13 +5,13 @@
 //! acknowledges entries. That time includes the follower's sync, so leadership only ever moves to a
 //! faster disk, and stays if all are slow.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::error::StepDownError;
+use crate::leadership::successor::{Reason, choose};
 use crate::leadership::transfer::LeadershipTransfer;
 use crate::members::progress::MembersProgress;
 use crate::raft::membership;
@@ -165,24 +165,19 @@ impl SlowLeader {
         }
     }
 
-    /// The fastest voter, if this node leads with a slow disk and a quorum is clearly faster.
+    /// The best successor, if this node leads with a slow disk and a quorum is clearly faster.
     fn faster_successor(&self) -> Option<u64> {
         let is_busy = self.health.host.is_writing_back() || self.watches.load_progress().is_some();
         if !self.health.disk.is_slow() || is_busy {
             return None;
         }
         self.consensus.leading()?;
+        let sync_time = self.health.disk.sync_time();
+        let mut faster = self.progress.candidates();
+        faster.retain(|_, voter| voter.is_clearly_faster(sync_time));
         let config = membership(self.consensus.raft());
-        let is_faster =
-            |id: &u64| self.consensus.is_responsive(*id) && self.progress.is_clearly_faster(*id);
-        let faster: BTreeSet<u64> = config.voter_ids().filter(is_faster).collect();
-        // A successor without disk space would hand leadership back.
-        let suitable = faster
-            .iter()
-            .copied()
-            .filter(|id| self.progress.has_disk_space(*id));
-        let fastest = suitable.min_by_key(|id| self.consensus.append_time(*id));
-        fastest.filter(|_| is_quorum(&config, &faster))
+        is_quorum(&config, &faster.keys().copied().collect()).then_some(())?;
+        choose(Reason::SlowDisk { sync_time }, faster)
     }
 }
 

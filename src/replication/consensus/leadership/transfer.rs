@@ -5,7 +5,6 @@
 //! the whole log, so that the successor wins in one round of voting. Meanwhile, writes wait in the
 //! routing layer. A leader whose disk is stalled resigns instead; see `resignation`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +15,7 @@ use crate::consensus::Consensus;
 use crate::error::StepDownError;
 use crate::leadership::election::Elections;
 use crate::leadership::resignation::Resignation;
+use crate::leadership::successor::{Reason, choose};
 use crate::members::add_member::MemberChanges;
 use crate::members::progress::MembersProgress;
 use crate::raft::membership;
@@ -169,12 +169,8 @@ impl LeadershipTransfer {
     pub async fn step_down_for_shutdown(self: &Arc<Self>) {
         // Even if the transfer fails, a node that is shutting down must not start an election.
         self.elections.withdraw();
-        let me = self.consensus.raft_id();
-        let config = membership(self.consensus.raft());
-        let mut successors = config.voter_ids().filter(|voter| *voter != me);
-        if !self.consensus.raft().is_leader()
-            || !successors.any(|voter| self.consensus.is_responsive(voter))
-        {
+        let successor = choose(Reason::Shutdown, self.progress.candidates());
+        if !self.consensus.raft().is_leader() || successor.is_none() {
             return;
         }
         match self.step_down(None, true, WRITE_PAUSE_MAX).await {
@@ -184,48 +180,22 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Returns the Raft id of the named voter, or of the best successor: responsive voters first,
-    /// then those whose disk responds and is fast, then by the longest matching log.
+    /// Returns the Raft id of the named voter, or of the best successor.
     fn successor(&self, to: Option<&str>) -> Result<u64, StepDownError> {
-        let me = self.consensus.raft_id();
+        let Some(name) = to else {
+            let best = choose(Reason::StepDown, self.progress.candidates());
+            return best.ok_or(StepDownError::NoSuccessor);
+        };
         let config = membership(self.consensus.raft());
-        if let Some(name) = to {
-            let found = config.nodes().find(|(_, node)| node.name == name);
-            let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
-            if *id == me {
-                return Err(StepDownError::AlreadyLeader);
-            }
-            if !config.voter_ids().any(|voter| voter == *id) {
-                return Err(StepDownError::NonVoter);
-            }
-            return Ok(*id);
+        let found = config.nodes().find(|(_, node)| node.name == name);
+        let (id, _) = found.ok_or(StepDownError::UnknownNode)?;
+        if *id == self.consensus.raft_id() {
+            return Err(StepDownError::AlreadyLeader);
         }
-        let matched = self.matched();
-        let best = config
-            .voter_ids()
-            .filter(|voter| *voter != me)
-            .max_by_key(|voter| {
-                let at = matched.get(voter).copied().unwrap_or(0);
-                let is_stalled = self.progress.is_disk_stalled(*voter);
-                let is_slow = self.progress.is_disk_slow(*voter);
-                (
-                    self.consensus.is_responsive(*voter),
-                    !is_stalled,
-                    !is_slow,
-                    at,
-                )
-            });
-        best.ok_or(StepDownError::NoSuccessor)
-    }
-
-    /// Returns the matched log index of each peer.
-    fn matched(&self) -> BTreeMap<u64, u64> {
-        let metrics = self.consensus.raft().metrics();
-        let metrics = metrics.borrow_watched();
-        let peers = metrics.replication.iter().flatten();
-        peers
-            .map(|(id, matched)| (*id, matched.map_or(0, |at| at.index)))
-            .collect()
+        if !config.voter_ids().any(|voter| voter == *id) {
+            return Err(StepDownError::NonVoter);
+        }
+        Ok(*id)
     }
 
     async fn transfer_to(
@@ -288,8 +258,7 @@ impl LeadershipTransfer {
                 .metrics()
                 .borrow_watched()
                 .last_log_index;
-            let matched = self.matched().get(&to).copied().unwrap_or(0);
-            matched.saturating_add(lag) < last.unwrap_or(0)
+            self.progress.matched_index(to).saturating_add(lag) < last.unwrap_or(0)
         };
         // Let the successor get close before pausing writes, to keep the pause short.
         while behind(NEAR_ENTRIES) {

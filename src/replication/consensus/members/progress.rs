@@ -14,8 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::remains::Survey;
 use crate::consensus::Consensus;
+use crate::leadership::successor::Candidate;
 use crate::peers::transfers::Transfers;
 use crate::peers::wire::Greeting;
+use crate::raft::membership;
 use wallaby_pages::SyncLatency;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::environment::Environment;
@@ -176,12 +178,6 @@ impl MembersProgress {
 
     fn of(&self, id: u64) -> Option<PolledProgress> {
         self.polled.lock().get(&id).copied()
-    }
-
-    /// Returns whether a member has reported, and its disk is not almost full.
-    pub(crate) fn has_disk_space(&self, id: u64) -> bool {
-        self.of(id)
-            .is_some_and(|polled| !polled.progress.is_low_on_disk)
     }
 
     /// Returns whether a member last reported a stalled disk.
@@ -448,12 +444,37 @@ impl MembersProgress {
         member
     }
 
-    /// Whether `peer` stores entries in less than half of the time that this node's syncs take.
-    pub(crate) fn is_clearly_faster(&self, peer: u64) -> bool {
-        self.consensus.append_time(peer).is_some_and(|time| {
-            let is_outdated = time < SyncLatency::SLOW && self.is_disk_slow(peer);
-            !is_outdated && time * 2 < self.health.disk.sync_time()
-        })
+    /// Describes the other voters as successors of this leader, in the order of their Raft IDs.
+    pub(crate) fn candidates(&self) -> BTreeMap<u64, Candidate> {
+        let config = membership(self.consensus.raft());
+        let me = self.consensus.raft_id();
+        let others = config.voter_ids().filter(|id| *id != me);
+        others.map(|id| (id, self.candidate(id))).collect()
+    }
+
+    /// Describes a member as a successor of this leader.
+    pub(crate) fn candidate(&self, id: u64) -> Candidate {
+        let has_slow_disk = self.is_disk_slow(id);
+        // A fast append to a disk that is now slow dates from before the slowdown.
+        let is_current = |time: &Duration| !has_slow_disk || *time >= SyncLatency::SLOW;
+        Candidate {
+            is_responsive: self.consensus.is_responsive(id),
+            has_stalled_disk: self.is_disk_stalled(id),
+            has_slow_disk,
+            has_disk_space: self.of(id).map(|polled| !polled.progress.is_low_on_disk),
+            free_bytes: self.offered(id).map_or(0, |offered| offered.free_bytes),
+            append_time: self.consensus.append_time(id).filter(is_current),
+            matched_index: self.matched_index(id),
+            ..Candidate::default()
+        }
+    }
+
+    /// On the leader, the index up to which a member's log is known to match.
+    pub(crate) fn matched_index(&self, id: u64) -> u64 {
+        let metrics = self.consensus.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+        matched.map_or(0, |at| at.index)
     }
 
     /// The log index of the newest snapshot that this node has sent to a member.

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 
 use super::table::ReplicaTable;
-use crate::peers::nodes::{NodeList, Nodes};
+use crate::peers::nodes::{NodeList, Nodes, Successors};
 use wallaby_replica::Database;
-use wallaby_runtime::health::checks::{Check, Severity};
+use wallaby_replica::successor::Reason;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_transport::GroupId;
@@ -27,13 +27,13 @@ pub(crate) async fn follow(default: Database, nodes: Arc<Nodes>, table: Arc<Repl
         Timer::Health.wait().await;
         let earlier = std::mem::take(&mut planned);
         let list = nodes.list();
-        let preferred = preferred(&default, &list, nodes.own());
-        if preferred.is_empty() {
+        let reason = Reason::Priority(list.leader_priority(nodes.own()));
+        let Some(successors) = nodes.successors(reason) else {
             continue;
-        }
+        };
         let mut transfers = Vec::new();
         for (id, database) in open_groups(&default, &table) {
-            let Some(plan) = plan(id, &database, &list, &preferred) else {
+            let Some(plan) = plan(id, &database, &list, &successors) else {
                 continue;
             };
             let due_at = earlier.get(&plan).copied();
@@ -91,41 +91,21 @@ struct Plan {
     successor: String,
 }
 
-/// The healthy nodes with a higher priority than this one.
-fn preferred(default: &Database, nodes: &NodeList, own: &str) -> Vec<String> {
-    let is_preferred = |name: &&String| {
-        nodes.leader_priority(name) > nodes.leader_priority(own)
-            && nodes.is_healthy(name)
-            && !nodes.has_slow_disk(name)
-            && !nodes.is_draining(name)
-    };
-    let mut names = Vec::from_iter(nodes.0.keys().filter(is_preferred).cloned());
-    if !names.is_empty() {
-        for finding in default.monitor().health().findings {
-            // A follower that cannot use the archive only warns.
-            if finding.problem.severity == Severity::Critical || finding.check == Check::Archive {
-                names.retain(|name| *name != finding.node);
-            }
-        }
-    }
-    names
-}
-
-fn plan(id: GroupId, database: &Database, nodes: &NodeList, preferred: &[String]) -> Option<Plan> {
+fn plan(
+    id: GroupId,
+    database: &Database,
+    nodes: &NodeList,
+    successors: &Successors,
+) -> Option<Plan> {
     let term = database.group().leading_term()?;
     let mut reports = nodes.0.values().map(|node| &node.report);
     if reports.any(|report| report.moved_terms.get(&id) == Some(&term)) {
         return None;
     }
-    let members = database.group().members().into_iter();
-    let successor = members
-        .filter(|member| member.voter && member.reachable && preferred.contains(&member.name))
-        // Raft IDs are random, which spreads the groups over nodes of equal priority.
-        .max_by_key(|member| (nodes.leader_priority(&member.name), member.raft_id))?;
     Some(Plan {
         group: id,
         term,
-        successor: successor.name,
+        successor: successors.choose_for(database)?,
     })
 }
 

@@ -16,6 +16,7 @@ use crate::peers::messages::Wake;
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::DatabaseId;
 use crate::statistics::NodeStatistics;
+use wallaby_replica::successor::Reason;
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_runtime::tasks::timers::Polling;
@@ -206,38 +207,23 @@ impl Supervisor {
         let led = open
             .iter()
             .filter(|replica| replica.key().uuid != DatabaseId::CATALOG && leads(replica.key()));
-        let count = led.clone().count();
-        let leads_fewer = |name: &str| {
-            let report = nodes.0.get(name).map(|node| &node.report);
-            report.is_some_and(|report| {
-                !report.has_disk_problem
-                    && !nodes.has_slow_disk(name)
-                    && !nodes.is_draining(name)
-                    && nodes.leader_priority(name) == nodes.leader_priority(self.nodes.own())
-                    && report.leaders.saturating_mul(3) / 2 + LEADERS_MARGIN < count
-            })
-        };
         // While databases take turns, each wake elects a leader anyway.
-        if self.table.demand().excess(self.table.policy()) > 0
-            || !nodes.0.keys().any(|name| leads_fewer(name))
-        {
+        if self.table.demand().excess(self.table.policy()) > 0 {
             return;
         }
+        let priority = nodes.leader_priority(self.nodes.own());
+        let leaders = led.clone().count();
+        let Some(successors) = self.nodes.successors(Reason::Spread { priority, leaders }) else {
+            return;
+        };
         for replica in
             led.filter(|replica| !replica.is_moving() && self.catalog.is_published(replica.key()))
         {
             let database = replica.database().clone();
-            let mut members = database.group().members().into_iter();
-            let successor = members.find(|member| {
-                member.voter && member.reachable && !member.leader && leads_fewer(&member.name)
-            });
             let is_busy = database.group().has_transactions() || database.group().is_loading();
-            if let Some(successor) = successor.filter(|_| !is_busy) {
+            if let Some(successor) = successors.choose_for(&database).filter(|_| !is_busy) {
                 let transfer = async move {
-                    database
-                        .group()
-                        .transfer_leadership(Some(successor.name))
-                        .await;
+                    database.group().transfer_leadership(Some(successor)).await;
                 };
                 return self.tasks.spawn("spread leaders", transfer);
             }
@@ -262,6 +248,3 @@ const ACTIVE_FOR: Duration = Duration::from_secs(6);
 const SWEEP_ROUNDS: u128 = 4;
 /// Writes wait for no more inspections than these.
 const INSPECTIONS_PER_YIELD: usize = 128;
-/// How many fewer databases a node must lead to be given another. Reports are up to two seconds
-/// old, and in that time several nodes may choose the same successor.
-const LEADERS_MARGIN: usize = 4;

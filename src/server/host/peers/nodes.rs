@@ -12,6 +12,8 @@ use super::messages::{Call, GetReport, HOSTS, Report, decode, encode};
 use crate::error::{DatabaseError, Result};
 use crate::record::DatabaseId;
 use wallaby_replica::Database;
+use wallaby_replica::successor::{Candidate, Reason, choose};
+use wallaby_runtime::health::checks::{Check, Severity};
 use wallaby_runtime::status::{MemberRole, MemberStatus};
 use wallaby_transport::GroupId;
 use wallaby_transport::{Endpoint, Peer};
@@ -120,6 +122,39 @@ impl NodeList {
     pub(crate) fn members(&self) -> Vec<MemberStatus> {
         self.0.values().map(|node| node.member.clone()).collect()
     }
+
+    fn candidate(&self, name: &str, node: &Node) -> Candidate {
+        Candidate {
+            is_responsive: node.is_reachable,
+            // A report does not tell a full disk from a hung one, and either rules the node out.
+            has_disk_space: Some(!node.report.has_disk_problem),
+            has_slow_disk: node.has_slow_disk,
+            is_unfit: self.is_draining(name),
+            priority: self.leader_priority(name),
+            leaders: node.report.leaders,
+            ..Candidate::default()
+        }
+    }
+}
+
+/// The nodes as successors of this node's leaders, for one reason.
+pub(crate) struct Successors {
+    reason: Reason,
+    nodes: BTreeMap<String, Candidate>,
+}
+
+impl Successors {
+    /// The name of the node that should take over the leadership of `database`, if any.
+    pub(crate) fn choose_for(&self, database: &Database) -> Option<String> {
+        let members = database.group().members().into_iter();
+        let voters = members.filter(|member| member.voter && !member.leader);
+        let candidates = voters.filter_map(|member| {
+            let mut candidate = *self.nodes.get(&member.name)?;
+            candidate.is_responsive &= member.reachable;
+            Some((member.name, candidate))
+        });
+        choose(self.reason, candidates)
+    }
 }
 
 /// Tracks the members, and sends requests to their hosts.
@@ -154,6 +189,22 @@ impl Nodes {
 
     pub(crate) fn list(&self) -> Arc<NodeList> {
         Arc::clone(&self.list.lock())
+    }
+
+    /// Returns `None` if no node is eligible, which saves the caller a pass over its databases.
+    pub(crate) fn successors(&self, reason: Reason) -> Option<Successors> {
+        let list = self.list();
+        let describe = |(name, node): (&String, _)| (name.clone(), list.candidate(name, node));
+        let mut nodes: BTreeMap<_, _> = list.0.iter().map(describe).collect();
+        choose(reason, nodes.iter().map(|(name, node)| (name, *node)))?;
+        for finding in self.default.monitor().health().findings {
+            if let Some(node) = nodes.get_mut(&finding.node) {
+                // A follower that cannot use the archive only warns.
+                node.is_unfit |= finding.problem.severity == Severity::Critical
+                    || finding.check == Check::Archive;
+            }
+        }
+        Some(Successors { reason, nodes })
     }
 
     /// Updates the list from the membership of the default database. The previous list remains

@@ -7,7 +7,8 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 
-use crate::error::MemberChangeError;
+use crate::error::{MemberChangeError, StepDownError};
+use crate::leadership::successor::{Reason, choose};
 use crate::members::add_member::{change, wait_until_caught_up};
 use crate::members::admin::MemberAdmin;
 use crate::raft::membership;
@@ -62,7 +63,10 @@ impl MemberAdmin {
             return Err(MemberChangeError::WouldLoseQuorum { reachable, voters });
         }
         if !voters.contains(&own) {
-            let successor = self.consensus.name_of(*reachable[0]);
+            let describe = |id: &&u64| (**id, self.progress.candidate(**id));
+            let successor = choose(Reason::StepDown, reachable.iter().map(describe));
+            let successor = successor.ok_or(StepDownError::NoSuccessor)?;
+            let successor = self.consensus.name_of(successor);
             let interim = voters.iter().copied().chain([own]).collect();
             apply(ChangeMembers::ReplaceAllVoters(interim)).await?;
             let old = config.nodes().map(|(id, _)| *id);
