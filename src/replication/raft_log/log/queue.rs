@@ -270,6 +270,11 @@ impl LogBatch {
             let Some(submission) = state.queue.pop_front() else {
                 break;
             };
+            assert_eq!(
+                submission.sequence,
+                batch.sequence + 1,
+                "submissions are written in order"
+            );
             batch.bytes = bytes;
             batch.sequence = submission.sequence;
             batch.submissions.push(submission);

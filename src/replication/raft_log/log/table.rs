@@ -187,13 +187,23 @@ impl Table {
         if let Some(row) = self.row_index(log_id.index)
             && self.rows[row].sequence == sequence
         {
-            self.rows[row].set_location(location);
+            let row = &mut self.rows[row];
+            assert_eq!(
+                row.leader_id, log_id.leader_id,
+                "the written entry is the submitted one"
+            );
+            assert!(row.segment.is_none(), "an entry is written once");
+            row.set_location(location);
         }
     }
 
     /// Marks submissions up to `sequence` as durable, and evicts flushed entries if the cache is
     /// over its limit.
     pub(super) fn flush(&mut self, sequence: u64) {
+        assert!(
+            sequence >= self.flushed,
+            "a flushed submission stays flushed"
+        );
         self.flushed = sequence;
         while self.cached_bytes + self.cached.len() * CACHE_OVERHEAD_BYTES > self.cache_bytes_max {
             let oldest = &self.rows[self.rows.len() - self.cached.len()];

@@ -3,6 +3,8 @@
 //! Queue order is disk order. A vote is never durable before entries submitted ahead of it, and an
 //! acknowledgement implies that all earlier submissions are durable. The queue fills during a sync,
 //! so batches grow under load without an explicit delay.
+//!
+//! The log's rules are asserted on this thread, where a panic latches the log.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -142,6 +144,22 @@ impl Writer {
             for (log_id, sequence, location) in locations {
                 state.table.set_location(log_id, sequence, location);
             }
+            assert!(
+                sequence < state.next_sequence(),
+                "only what was submitted is flushed"
+            );
+            if sequence + 1 == state.next_sequence() {
+                // The committed position is not queued, and may wait for a later batch.
+                let committed = self.written.committed;
+                let submitted = LogMetadata {
+                    committed,
+                    ..state.table.metadata
+                };
+                assert_eq!(
+                    self.written, submitted,
+                    "with an empty queue, disk and memory agree"
+                );
+            }
             state.table.flush(sequence);
             state.durable_committed = self.written.committed;
         }
@@ -174,6 +192,10 @@ impl Writer {
             match record {
                 Record::Entry(entry) => {
                     let log_id = decode_entry_log_id(&entry.header)?;
+                    assert!(
+                        written.can_append(log_id.index),
+                        "indexes on disk are contiguous"
+                    );
                     let offset = segment.end + start as u64;
                     let location = Location {
                         segment: Arc::clone(&segment.shared),
@@ -187,12 +209,21 @@ impl Writer {
                 Record::Vote(vote) => written.vote = Some(*vote),
                 Record::TruncateAfter(kept) => written.truncate_after(*kept),
                 Record::Purge(log_id) => written.purge(*log_id),
-                Record::Committed(log_id) => written.committed = Some(*log_id),
+                Record::Committed(log_id) => {
+                    let is_later = written.committed.is_none_or(|old| old.index < log_id.index);
+                    assert!(is_later, "the recorded commit index only advances");
+                    written.committed = Some(*log_id);
+                }
             }
         }
-        let (bytes, chain) = batch.finish(segment.end);
+        let (encoded, chain) = batch.finish(segment.end);
+        assert_eq!(
+            encoded.len(),
+            bytes,
+            "a batch takes the space that was found for it"
+        );
         let started = Instant::now();
-        segment.append(&bytes, chain)?;
+        segment.append(&encoded, chain)?;
         segment.end_confirmed = false;
         let finished = Instant::now();
         let elapsed = (finished - started).as_secs_f64();
@@ -204,10 +235,11 @@ impl Writer {
                 .lock()
                 .record(indexes, started..finished);
         }
-        let length = bytes.len() as u64;
-        self.shared.written.fetch_add(length, Ordering::Relaxed);
+        self.shared
+            .written
+            .fetch_add(bytes as u64, Ordering::Relaxed);
         self.written = written;
-        self.buffer = bytes;
+        self.buffer = encoded;
         // Shrink the buffer so that one huge entry does not pin its memory permanently.
         self.buffer.clear();
         self.buffer.shrink_to(self.options.batch_bytes_max);
