@@ -219,6 +219,16 @@ impl InFlight {
         if state.entries.back().is_some_and(Entry::is_discarded) {
             return false;
         }
+        if let Some(Entry { proposal: base, .. }) = state.entries.back() {
+            let (old, new) = (&base.header, &proposal.header);
+            assert!(old.sequence < new.sequence, "sequence numbers increase");
+            assert_eq!(
+                old.hash_after, new.hash_before,
+                "a commit runs on top of the one before"
+            );
+            let is_exclusive = base.is_exclusive || proposal.is_exclusive;
+            assert!(!is_exclusive, "an exclusive commit is alone in flight");
+        }
         let is_pipelined = !state.entries.is_empty();
         let counters = &self.counters;
         counters.add(NodeCounter::CommitsPipelined, is_pipelined.into());
@@ -259,6 +269,8 @@ impl InFlight {
                 return Some(Event::Decided(PendingDecision::Release));
             }
             if let Some(kept) = state.entries.iter().position(Entry::is_discarded) {
+                let is_suffix = state.entries.range(kept..).all(Entry::is_discarded);
+                assert!(is_suffix, "no commit outlives the one on which it has run");
                 let dropped = state.entries.split_off(kept);
                 drop(state);
                 self.drop_entries(dropped);
@@ -310,6 +322,11 @@ impl InFlight {
             ..
         }) = state.entries.front()
         else {
+            // `stop` may have emptied the queue.
+            assert!(
+                state.entries.is_empty(),
+                "only a released commit is published"
+            );
             return;
         };
         let (proposal, position) = (proposal.clone(), *position);

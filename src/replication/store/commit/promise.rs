@@ -66,6 +66,7 @@ impl Promise {
 
     pub(crate) fn resolve(&self, outcome: &ProposalOutcome) {
         let mut state = self.0.lock();
+        assert_eq!(state.outcome, None, "the outcome of a proposal is final");
         state.outcome = Some(outcome.clone());
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
