@@ -86,7 +86,8 @@ impl<Q: Clone + Eq + Hash, A: Clone> RoundRunner<Q, A> {
                 }
                 Some((request, took)) = running.next(), if !running.is_empty() => {
                     pacing.record(took);
-                    queues.entry(request).and_modify(|queue| queue.running -= 1);
+                    let queue = queues.get_mut(&request).expect("a running round keeps its queue");
+                    queue.running -= 1;
                 }
                 () = async { sleep_until(due_at.unwrap_or_else(Instant::now).into()).await },
                     if due_at.is_some() => {}
@@ -105,7 +106,12 @@ impl<Q: Clone + Eq + Hash, A: Clone> RoundRunner<Q, A> {
                         (request, started.elapsed())
                     });
                 }
-                queue.running > 0
+                let is_running = queue.running > 0;
+                assert!(
+                    is_running || queue.waiters.is_empty(),
+                    "every caller gets a round"
+                );
+                is_running
             });
         }
     }

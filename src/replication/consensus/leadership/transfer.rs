@@ -295,6 +295,16 @@ impl LeadershipTransfer {
 
     /// Has a successor with the whole log stand for election, and waits for the next leader.
     async fn elect(&self, to: u64, term: u64, deadline: Instant) -> Result<u64, StepDownError> {
+        assert_ne!(
+            to,
+            self.consensus.raft_id(),
+            "the successor is another voter"
+        );
+        assert_eq!(
+            self.consensus.paused_term(),
+            term,
+            "writes are paused during a transfer"
+        );
         self.consensus.contact().record_transfer();
         tracing::info!(
             successor = self.consensus.name_of(to),

@@ -58,7 +58,12 @@ impl Prober {
         let [voters] = config.get_joint_config().as_slice() else {
             return false;
         };
-        let needed = voters.len() / 2 + usize::from(!voters.contains(&leader.node_id));
+        let own_votes = usize::from(voters.contains(&leader.node_id));
+        let needed = voters.len() / 2 + 1 - own_votes;
+        assert!(
+            2 * (needed + own_votes) > voters.len(),
+            "only a majority confirms a leader"
+        );
         let needed = needed.saturating_sub(wallaby_mutants::is(Bug::ProbeOfMinority).into());
         let peers: Vec<_> = config
             .nodes()

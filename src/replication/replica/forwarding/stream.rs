@@ -306,7 +306,8 @@ async fn send(
                 Command::Send(write) if write.claim.take(Claimant::Stream) == Claimant::Client => {}
                 Command::Send(write) => {
                     bytes += write.body.len();
-                    waiters.lock().insert(write.number, write.reply);
+                    let earlier = waiters.lock().insert(write.number, write.reply);
+                    assert!(earlier.is_none(), "each forwarded write has its own number");
                     items.push((write.number, Some(write.body)));
                 }
                 Command::Cancel(number) => {

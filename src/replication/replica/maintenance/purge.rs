@@ -87,6 +87,10 @@ impl Maintenance {
         let log = &self.log;
         let options = &self.options;
         let upto = self.purgeable(recorded, u64::MAX);
+        assert!(
+            upto <= recorded,
+            "the entries after the checkpoint record are kept"
+        );
         let purged = log.purged().map_or(0, |purged| purged.index);
         // Purging only a few entries is not worthwhile unless they are large.
         let large = log.bytes() > options.log_tail_bytes + 2 * options.log_options().segment_bytes;
@@ -105,6 +109,10 @@ impl Maintenance {
         // The files are larger than their entries, because they are allocated in advance.
         let entry_bytes = log.bytes_between(0, u64::MAX);
         let upto = self.purgeable(recorded, entry_bytes.saturating_sub(excess_bytes));
+        assert!(
+            upto <= recorded,
+            "the entries after the checkpoint record are kept"
+        );
         let has_purged = self.purge_to(recorded, upto).await.unwrap_or_else(|error| {
             tracing::debug!(%error, "the log was not purged; retrying");
             false
