@@ -211,7 +211,10 @@ impl Proposer {
             }
             is_first = false;
         }
-        // The followers were not told of the commit while this node applied the last chunk.
+        // The leader withholds the commit index of a chunked transaction from its followers until
+        // it has applied the transaction itself. Wait until every chunk has its outcome, which
+        // returns all permits, and then tell the followers, so that they need not wait for the next
+        // regular heartbeat.
         drop(window.acquire_many(CHUNKS_IN_FLIGHT_MAX.into()).await);
         ticket.leadership.send_heartbeat().await;
     }

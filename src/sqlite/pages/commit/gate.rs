@@ -124,5 +124,6 @@ impl Wait {
     }
 }
 
-/// Across availability zones, more than eight pending commits gain almost nothing.
+/// COMMIT blocks while this many commits are pending. Across availability zones the write rate
+/// levels off at about half as many, so the limit leaves a margin.
 const PENDING_COMMITS_MAX: usize = 16;
