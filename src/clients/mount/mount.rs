@@ -120,7 +120,7 @@ impl Mount {
 
 impl MountSetup {
     fn new(config: MountConfig, nodes: Nodes) -> Result<Self, MountError> {
-        let point = MountPoint::claim(&config)?;
+        let point = MountPoint::acquire(&config)?;
         check_directory(&point.layout, &config)?;
         let name = config.name.clone().unwrap_or_else(|| {
             let system = rustix::system::uname();

@@ -1,7 +1,7 @@
 //! One database on one machine: its storage, its Raft group, and the requests that it serves.
 //!
-//! A host claims a directory ([`ClaimedDirectory`]), and opens it in a [`Slot`] to which it lends
-//! its [`Resources`]. Clients use the slot through a [`Database`]. The replica in the slot is
+//! A host prepares a directory ([`PreparedDirectory`]), and opens it in a [`Slot`] to which it
+//! lends its [`Resources`]. Clients use the slot through a [`Database`]. The replica in the slot is
 //! private to this crate. The crate `wallaby-host` has an example.
 //!
 //! Each feature owns its state, and does not know the whole.
@@ -64,8 +64,8 @@ pub use forwarding::messages::ArchivedIdentity;
 pub use maintenance::MaintenanceError;
 pub use mounts::MountRequest;
 pub use scrub::{ScrubError, ScrubMode};
-pub use slot::claim::ClaimedDirectory;
 pub use slot::offline::{Offline, recover_offline, salvage};
+pub use slot::prepare::PreparedDirectory;
 pub use slot::{DirectoryLock, Resources, Slot};
 pub use wallaby_consensus::cluster::remains::Reach;
 pub use wallaby_consensus::leadership::{host_heartbeats, successor};

@@ -35,7 +35,7 @@ pub(crate) struct MountRegistry {
 }
 
 /// A mount that has a command, or a failure to report.
-pub(crate) struct Claim {
+pub(crate) struct ReportingMount {
     pub(crate) name: String,
     pub(crate) has_lease: bool,
     pub(crate) may_write: bool,
@@ -115,8 +115,8 @@ impl ConnectedMount {
         self.report = Some(report);
     }
 
-    fn claim(&self, lease: MountLease) -> Option<Claim> {
-        Some(Claim {
+    fn reporting(&self, lease: MountLease) -> Option<ReportingMount> {
+        Some(ReportingMount {
             name: self.name.clone(),
             has_lease: lease.holder == Some(self.id.0),
             may_write: self.may_write,
@@ -261,19 +261,24 @@ impl MountRegistry {
         })
     }
 
-    pub(crate) fn claims(&self, lease: MountLease) -> Vec<Claim> {
-        let claim = |mount: &ConnectedMount| mount.claim(lease);
-        let mut claims: Vec<_> = self.mounts.borrow().values().filter_map(claim).collect();
-        if !claims.iter().any(|claim| claim.has_lease) {
-            let failed = self.failed_holder.lock().as_ref().and_then(claim);
-            claims.extend(failed.filter(|claim| claim.has_lease));
+    pub(crate) fn reporting_mounts(&self, lease: MountLease) -> Vec<ReportingMount> {
+        let reporting = |mount: &ConnectedMount| mount.reporting(lease);
+        let mut mounts: Vec<_> = self
+            .mounts
+            .borrow()
+            .values()
+            .filter_map(reporting)
+            .collect();
+        if !mounts.iter().any(|mount| mount.has_lease) {
+            let failed = self.failed_holder.lock().as_ref().and_then(reporting);
+            mounts.extend(failed.filter(|mount| mount.has_lease));
         }
         if let Some((mount, since)) = &*self.silent_standby.lock()
             && since.elapsed() < SILENCE_AGE_MAX
         {
-            claims.extend(claim(mount));
+            mounts.extend(reporting(mount));
         }
-        claims
+        mounts
     }
 
     /// The name of a mount that matches.

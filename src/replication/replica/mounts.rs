@@ -23,7 +23,7 @@ use futures_util::stream::BoxStream;
 use tokio::sync::{Mutex, Notify};
 
 use crate::feed::Changes;
-use crate::mount_registry::{Claim, MountRegistry};
+use crate::mount_registry::{MountRegistry, ReportingMount};
 use crate::mounts::lease::Tenure;
 use crate::mounts::statistics::StatisticsWatch;
 use crate::restore::Restore;
@@ -139,8 +139,9 @@ impl Mounts {
     }
 
     /// What the mounts report about their commands and their programs.
-    pub(crate) fn claims(&self) -> Vec<Claim> {
-        self.mount_registry.claims(self.settings.get().mount_lease)
+    pub(crate) fn reporting_mounts(&self) -> Vec<ReportingMount> {
+        self.mount_registry
+            .reporting_mounts(self.settings.get().mount_lease)
     }
 
     /// Whether the database has had an application, which has not run since a restore. The archive

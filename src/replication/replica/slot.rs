@@ -3,16 +3,16 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `claim`, `offline` | takes the data directory; recovers it without starting anything |
+//! | `prepare`, `offline` | takes the data directory; recovers it without starting anything |
 //! | `open`, `assemble` | finds the cluster, builds a replica, and starts its tasks |
 //! | `state`, `supervisor` | holds the replica; reopens it |
 //! | `handler` | serves the requests of peers |
 
 mod assemble;
-pub(crate) mod claim;
 mod handler;
 pub(crate) mod offline;
 mod open;
+pub(crate) mod prepare;
 pub(crate) mod state;
 mod supervisor;
 
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::health::backups::Backups;
-use claim::ClaimedDirectory;
+use prepare::PreparedDirectory;
 use state::{ReplicaCell, SlotState, UsedReplica};
 use wallaby_consensus::cluster::join_auth::JoinAuthorizer;
 use wallaby_consensus::cluster::search::ClusterSearch;
@@ -113,13 +113,13 @@ pub struct DirectoryLock(Option<Arc<dyn Files>>);
 impl Slot {
     /// An empty slot, whose tasks will run on the current runtime.
     #[must_use]
-    pub fn new(claimed: ClaimedDirectory, resources: Resources) -> Arc<Self> {
-        let ClaimedDirectory {
+    pub fn new(prepared: PreparedDirectory, resources: Resources) -> Arc<Self> {
+        let PreparedDirectory {
             id,
             node,
             options,
             identity,
-        } = claimed;
+        } = prepared;
         let endpoint = resources.endpoint.for_replica(id, identity.raft_id);
         endpoint.set_cluster_version(identity.cluster_version);
         let member = identity.member(&node, &options);

@@ -10,7 +10,7 @@
 //! | spill files; disk space before a commit | `pages/resources/` |
 //! | reader threads and CPUs | `sql/readers/queue.rs`, `sql/guard/watchdog.rs` |
 //! | places for open databases, with their threads and descriptors | `host/lifecycle/eviction.rs` |
-//! | active requests, forwarded connections, backups | a `Claim` of `pool.rs` |
+//! | active requests, forwarded connections, backups | a `RevocablePermit` of `pool.rs` |
 //! | connections, request bodies, responses and feeds | `http/server`, by user |
 //! | queued writes, and the other fields of `Budgets` | a `Share` of `pool.rs`, or turns |
 

@@ -1,4 +1,4 @@
-//! Creates or claims the data directory.
+//! Creates the data directory, or checks that an existing one is this node's.
 //!
 //! A node uses only a directory that is unused or already belongs to it. Otherwise it could
 //! overwrite another program's files, or mistake them for its own.

@@ -16,7 +16,7 @@ use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
 use wallaby_pages::{SpillOptions, Tenant};
 use wallaby_replica::host_heartbeats::HostHeartbeats;
-use wallaby_replica::{ClaimedDirectory, Database, Resources};
+use wallaby_replica::{Database, PreparedDirectory, Resources};
 use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::Error;
@@ -333,7 +333,8 @@ async fn open_default(
     bulk: Handle,
 ) -> Result<(Resources, Database, Databases), Error> {
     let id = GroupId::DEFAULT;
-    let claimed = ClaimedDirectory::claim(id, config.node.clone(), config.database.clone()).await?;
+    let prepared =
+        PreparedDirectory::prepare(id, config.node.clone(), config.database.clone()).await?;
     // The default slot holds the audit log, so a strong reference from the log would be a cycle.
     let listed = Arc::downgrade(&registry);
     let applied_index = move || {
@@ -352,7 +353,7 @@ async fn open_default(
     let process = process.map_err(Error::io("generate a random number"))?;
     let mut resources = Resources {
         on_open: wallaby_replica::Slot::start_cluster_tasks,
-        endpoint: listen(&config, &claimed)?,
+        endpoint: listen(&config, &prepared)?,
         heartbeats: HostHeartbeats::default(),
         authorizer: Arc::new(users),
         readers: readers.map_err(Error::io("start the reader threads"))?,
@@ -364,7 +365,7 @@ async fn open_default(
         next_epoch: Arc::new(AtomicU64::new(u64::from(process) << 32)),
         health,
     };
-    let default = registry.fill(id, claimed, &resources).await?;
+    let default = registry.fill(id, prepared, &resources).await?;
     resources.budgets = budgets.named;
     let databases = Databases::start(&config, &resources, &registry, &default, bulk).await;
     Ok((resources, default, databases))

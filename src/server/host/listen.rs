@@ -4,12 +4,12 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
 use crate::config::HostConfig;
-use wallaby_replica::ClaimedDirectory;
+use wallaby_replica::PreparedDirectory;
 use wallaby_runtime::error::Error;
 use wallaby_transport::{ClusterKey, Endpoint, EndpointOptions, Security, VersionRange};
 
 /// Binds the node's Raft address. The node has the identity of its `default` database.
-pub(crate) fn listen(config: &HostConfig, default: &ClaimedDirectory) -> Result<Endpoint, Error> {
+pub(crate) fn listen(config: &HostConfig, default: &PreparedDirectory) -> Result<Endpoint, Error> {
     let security = match (&config.cluster_key, &config.node_certificates) {
         (Some(file), _) => Security::Key(ClusterKey::read(file)?),
         (None, Some(certificates)) => Security::Certificates(certificates.clone()),

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use wallaby_replica::{ClaimedDirectory, Database, Resources, Slot};
+use wallaby_replica::{Database, PreparedDirectory, Resources, Slot};
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
 
-/// The slots of this host, by group. A group is listed from before its directory is claimed
+/// The slots of this host, by group. A group is listed from before its directory is prepared
 /// until that directory is unlocked again, so two replicas of one group never overlap.
 #[derive(Default)]
 pub(crate) struct Registry(Mutex<List>);
@@ -26,7 +26,7 @@ struct List {
 
 #[derive(Default)]
 struct Entry {
-    /// `None` while the directory is being claimed.
+    /// `None` while the directory is being prepared.
     slot: Option<Arc<Slot>>,
     /// Whether the database may be closed on its own: it is neither opening, nor closing, nor the
     /// default one.
@@ -61,14 +61,14 @@ impl Registry {
         reserved.ok_or_else(|| rejection(id, "is already open, or is closing"))
     }
 
-    /// Opens the replica in a claimed directory. After a failure, the slot is closed again.
+    /// Opens the replica in a prepared directory. After a failure, the slot is closed again.
     pub(crate) async fn fill(
         &self,
         id: GroupId,
-        claimed: ClaimedDirectory,
+        prepared: PreparedDirectory,
         resources: &Resources,
     ) -> Result<Database, Error> {
-        let slot = Slot::new(claimed, resources.clone());
+        let slot = Slot::new(prepared, resources.clone());
         let listed = self.change(|list| {
             let entry = (!list.is_sealed).then(|| list.entries.entry(id).or_default())?;
             Some(entry.slot.replace(Arc::clone(&slot)))
@@ -121,8 +121,8 @@ impl Registry {
         resources: &Resources,
     ) -> Result<Database, Error> {
         self.reserve(id)?;
-        let opened = match ClaimedDirectory::claim(id, node.clone(), config.clone()).await {
-            Ok(claimed) => self.fill(id, claimed, resources).await,
+        let opened = match PreparedDirectory::prepare(id, node.clone(), config.clone()).await {
+            Ok(prepared) => self.fill(id, prepared, resources).await,
             Err(error) => Err(error),
         };
         match opened {
@@ -159,7 +159,7 @@ pub(crate) async fn open_or_rebuild<T, F: Future<Output = Result<T, Error>>>(
     let node = node.clone();
     let config = config.clone();
     let set_aside = move || {
-        if ClaimedDirectory::set_aside(&node, &config, &error)? {
+        if PreparedDirectory::set_aside(&node, &config, &error)? {
             Ok(())
         } else {
             Err(error)

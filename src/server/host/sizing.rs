@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use crate::config::HostConfig;
 use wallaby_runtime::config::{CloseMode, DatabaseConfig, HealthScope, MembershipPolicy};
 use wallaby_runtime::memory;
-use wallaby_runtime::memory::budgets::{Budgets, DiskClaims};
+use wallaby_runtime::memory::budgets::{Budgets, DiskDemand};
 use wallaby_runtime::memory::pool::Pool;
 
 /// Adapts the configuration of the default database to a named one, of which a node has hundreds
@@ -82,7 +82,7 @@ impl HostBudgets {
             replies: [replies(), replies(), replies()],
             idle_readers: Pool::new(idle_bytes).guaranteeing(GUARANTEED_IDLE_BYTES),
             retained_entries: Pool::new(entries).guaranteeing(memory::GUARANTEED_ENTRIES),
-            disk: DiskClaims::default(),
+            disk: DiskDemand::default(),
             reading_feeds: turns(memory.reading_feeds()),
             result_pieces: turns(memory.result_pieces()),
             campaigns: turns(CAMPAIGNS_MAX),

@@ -169,7 +169,7 @@ pub enum LeaderMessage {
     Following,
     /// A change to the database. The mount's own commits are omitted.
     Update(Update),
-    /// A change to the mount's claim on the write lock.
+    /// A change to the mount's request for the write lock.
     Lock(LockEvent),
     /// A quorum has the submitted transaction, at this index.
     Committed(u64),

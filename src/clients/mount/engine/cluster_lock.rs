@@ -1,4 +1,4 @@
-//! The mount's claim on the cluster's write lock, and how long it keeps the lock.
+//! The mount's request for the cluster's write lock, and how long it keeps the lock.
 //!
 //! SQLite takes its snapshot before the write lock. After waiting for another writer that snapshot
 //! is stale, so SQLite unlocks, sleeps and retries. The mount keeps the lock for that retry.

@@ -183,7 +183,7 @@ impl Binding {
 
 /// Replaces the records of all paths.
 pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
-    let layout = Layout::claim(config)?;
+    let layout = Layout::acquire(config)?;
     let nodes = Nodes::new(&config.cluster)?;
     for binding in Binding::read_all(&layout, config)? {
         let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);

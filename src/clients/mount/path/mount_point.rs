@@ -1,4 +1,4 @@
-//! Checks and claims the paths and the cache of a mount before it contacts the cluster.
+//! Checks and acquires the paths and the cache of a mount before it contacts the cluster.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -52,7 +52,7 @@ pub(crate) enum Layout {
 }
 
 impl Layout {
-    pub(crate) fn claim(config: &MountConfig) -> Result<Self, MountError> {
+    pub(crate) fn acquire(config: &MountConfig) -> Result<Self, MountError> {
         let mut files = Vec::new();
         let mut used = BTreeSet::new();
         for given in config.databases.values() {
@@ -95,10 +95,10 @@ pub(crate) struct MountPoint {
 }
 
 impl MountPoint {
-    pub(crate) fn claim(config: &MountConfig) -> Result<Self, MountError> {
+    pub(crate) fn acquire(config: &MountConfig) -> Result<Self, MountError> {
         let device = File::options().read(true).write(true).open("/dev/fuse");
         drop(device.map_err(MountError::Device)?);
-        let layout = Layout::claim(config)?;
+        let layout = Layout::acquire(config)?;
         let path = layout.path();
         let cache = config.cache.clone().or_else(|| default_cache(path));
         let cache = cache.ok_or(MountError::NoCache)?;

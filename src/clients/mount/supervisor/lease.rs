@@ -1,7 +1,7 @@
 //! The mount's side of the lease, which lets one of several mounts run its command.
 //!
 //! Each database has a lease of its own, and the command needs them all. Two rules keep mounts from
-//! blocking each other by holding some leases each. A mount claims a database's lease only while:
+//! blocking each other by holding some leases each. A mount asks for a database's lease only while:
 //! * it holds the leases of all databases with earlier names, so that no wait is circular;
 //! * it could run the command, so that a host which is cut off from one database leaves all of them
 //!   to another.
@@ -35,13 +35,13 @@ pub(crate) struct Lease {
 
 /// The leases of all databases, in the order of their names.
 pub(crate) struct Leases {
-    claims: Vec<Claim>,
+    leases: Vec<DatabaseLease>,
     next_heartbeat: Instant,
 }
 
 impl Leases {
     pub(crate) fn new(controls: impl Iterator<Item = (MountedDatabase, Link)>) -> Self {
-        let claim = |(database, link)| Claim {
+        let lease = |(database, link)| DatabaseLease {
             database,
             link,
             origin: Instant::now(),
@@ -54,25 +54,25 @@ impl Leases {
             denial: String::new(),
         };
         Self {
-            claims: controls.map(claim).collect(),
+            leases: controls.map(lease).collect(),
             next_heartbeat: Instant::now(),
         }
     }
 
     pub(crate) fn vitals(&self) -> impl Iterator<Item = &Vitals> {
-        self.claims.iter().map(|claim| &claim.database.files.vitals)
+        self.leases.iter().map(|lease| &lease.database.files.vitals)
     }
 
     pub(crate) fn are_connected(&self) -> bool {
-        self.claims
+        self.leases
             .iter()
-            .all(|claim| claim.link.outbox.is_connected())
+            .all(|lease| lease.link.outbox.is_connected())
     }
 
     /// Combines the leases of all databases, or returns `None` if one is missing. Epochs only grow,
     /// so their sum changes whenever one does.
     pub(crate) fn joint(&self) -> Option<Lease> {
-        let mut leases = self.claims.iter().map(|claim| Some(claim.granted?.0));
+        let mut leases = self.leases.iter().map(|lease| Some(lease.granted?.0));
         let first = leases.next()??;
         leases.try_fold(first, |all, lease| {
             Some(Lease {
@@ -84,9 +84,9 @@ impl Leases {
 
     /// Whether the local copies include the commits of all earlier holders.
     pub(crate) fn have_caught_up(&self) -> bool {
-        let mut claims = self.claims.iter().zip(self.vitals());
-        claims.all(|(claim, vitals)| {
-            claim
+        let mut leases = self.leases.iter().zip(self.vitals());
+        leases.all(|(lease, vitals)| {
+            lease
                 .granted
                 .is_some_and(|(_, index)| index <= vitals.index())
         })
@@ -94,8 +94,8 @@ impl Leases {
 
     /// Lets programs commit under the current epochs, or not at all.
     pub(crate) fn set_writable(&self, is_writable: bool) {
-        for (claim, vitals) in self.claims.iter().zip(self.vitals()) {
-            let granted = claim.granted.filter(|_| is_writable);
+        for (lease, vitals) in self.leases.iter().zip(self.vitals()) {
+            let granted = lease.granted.filter(|_| is_writable);
             vitals.set_right(granted.map_or(WriteRight::Standby, |(lease, _)| {
                 WriteRight::Leased(lease.epoch)
             }));
@@ -104,17 +104,17 @@ impl Leases {
 
     /// The mount to which an operator wants the lease to move.
     pub(crate) fn take_recall(&mut self) -> Option<String> {
-        self.claims
+        self.leases
             .iter_mut()
-            .filter_map(|claim| claim.recall.take())
+            .filter_map(|lease| lease.recall.take())
             .max()
     }
 
     /// Sends `Yield` or `Release` until the leaders confirm it. The command must have ended.
     pub(crate) fn give_up(&mut self, message: &MountMessage) {
-        self.claims
+        self.leases
             .iter_mut()
-            .for_each(|claim| claim.give_up(message.clone()));
+            .for_each(|lease| lease.give_up(message.clone()));
     }
 
     /// Sends the reports and the requests that are due, and returns when the next are.
@@ -124,14 +124,14 @@ impl Leases {
             self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
         }
         let is_running = matches!(state, CommandState::Healthy | CommandState::Unhealthy(_));
-        let mut may_claim = *state == CommandState::Standby;
-        for claim in &mut self.claims {
-            if is_heartbeat && claim.link.count_silence() {
-                claim.link.reconnect(Purpose::Control);
+        let mut may_request = *state == CommandState::Standby;
+        for lease in &mut self.leases {
+            if is_heartbeat && lease.link.count_silence() {
+                lease.link.reconnect(Purpose::Control);
             }
-            claim.is_due |= is_heartbeat;
-            claim.send(state, is_running || may_claim);
-            may_claim &= claim
+            lease.is_due |= is_heartbeat;
+            lease.send(state, is_running || may_request);
+            may_request &= lease
                 .granted
                 .is_some_and(|(lease, _)| lease.expires > Instant::now());
         }
@@ -141,9 +141,9 @@ impl Leases {
     /// Handles the next event of any connection. Dropping the future loses nothing.
     pub(crate) async fn receive(&mut self) -> Result<(), MountError> {
         select_all(
-            self.claims
+            self.leases
                 .iter_mut()
-                .map(|claim| Box::pin(claim.receive())),
+                .map(|lease| Box::pin(lease.receive())),
         )
         .await
         .0
@@ -157,7 +157,7 @@ impl Leases {
         });
         let state = CommandState::Unfit(failure.unwrap_or_else(|| "it is stopping".to_owned()));
         let confirmed = async {
-            while self.claims.iter().any(|claim| claim.giving_up.is_some()) {
+            while self.leases.iter().any(|lease| lease.giving_up.is_some()) {
                 self.send(&state);
                 drop(timeout(HEARTBEAT_INTERVAL, self.receive()).await);
             }
@@ -167,7 +167,7 @@ impl Leases {
 }
 
 /// Acquires, renews and releases the lease of one database.
-struct Claim {
+struct DatabaseLease {
     database: MountedDatabase,
     link: Link,
     /// The instant from which the times in renewals, and in the leader's replies, are measured.
@@ -185,7 +185,7 @@ struct Claim {
     denial: String,
 }
 
-impl Claim {
+impl DatabaseLease {
     fn give_up(&mut self, message: MountMessage) {
         self.granted = None;
         self.may_hold = false;

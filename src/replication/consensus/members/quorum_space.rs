@@ -112,7 +112,7 @@ impl QuorumSpace {
         if voters.is_short() {
             return Err(voters.rejection(&self.consensus, required));
         }
-        self.disk_space.claimed.set(required.all());
+        self.disk_space.writer_demand.set(required.all());
         self.progress.spend(required);
         Ok(())
     }

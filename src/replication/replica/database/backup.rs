@@ -27,7 +27,7 @@ use crate::slot::Slot;
 use source::Source;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::auth::client::cancel_token;
-use wallaby_runtime::memory::pool::Claim;
+use wallaby_runtime::memory::pool::RevocablePermit;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::changes::FeedPosition;
 use wallaby_runtime::tasks::blocking::isolated;
@@ -78,7 +78,7 @@ pub struct Backup {
     /// The size of the largest database that one transaction could create on an empty node.
     transaction_bytes_max: u64,
     backups: Arc<Backups>,
-    claim: Claim,
+    permit: RevocablePermit,
     /// The slow download of a tenant says nothing about the backups of an operator.
     has_token: bool,
 }
@@ -93,8 +93,8 @@ impl Backup {
 
     /// The slot of this backup, which another database can take if the client is slow.
     #[must_use]
-    pub const fn claim(&self) -> &Claim {
-        &self.claim
+    pub const fn permit(&self) -> &RevocablePermit {
+        &self.permit
     }
 
     /// Whether this is a dump of a database that may not fit into the transaction of its load.
@@ -181,8 +181,8 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     let busy =
         || RequestError::Busy("too many backups are already in progress; retry later".to_owned());
     let has_token = request.has_token();
-    let claim = slot.backups.begin(has_token, request.timeout).await;
-    let claim = claim.ok_or_else(busy)?;
+    let permit = slot.backups.begin(has_token, request.timeout).await;
+    let permit = permit.ok_or_else(busy)?;
     let deadline = Instant::now() + request.timeout;
     if request.is_local {
         replica.reads.check_locally_readable(deadline).await?;
@@ -219,7 +219,7 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     } = request;
     let cancel_token = cancel_token();
     let _cancel_on_drop = cancel_token.drop_guard();
-    let slot_claim = claim.clone();
+    let slot_permit = permit.clone();
     let preparing = isolated(
         slot.health.tenant.clone(),
         cancel_token,
@@ -233,14 +233,14 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
                 position,
                 transaction_bytes_max,
                 backups,
-                claim,
+                permit,
                 has_token,
             })
         },
     );
     tokio::select! {
         prepared = preparing => prepared?,
-        () = slot_claim.revoked() => Err(busy()),
+        () = slot_permit.revoked() => Err(busy()),
     }
 }
 

@@ -81,30 +81,30 @@ struct Write {
     number: u64,
     body: Bytes,
     reply: ReplySender,
-    claim: Claim,
+    race: SendRace,
 }
 
-/// Decides the race between sending a queued write and cancelling it. Only one side can claim the
+/// Decides the race between sending a queued write and cancelling it. Only one side can take the
 /// write, so a cancelling client knows whether the leader may have received it.
 #[derive(Clone, Default)]
-struct Claim(Arc<OnceLock<Claimant>>);
+struct SendRace(Arc<OnceLock<Side>>);
 
 #[derive(Clone, Copy, Eq, PartialEq)]
-enum Claimant {
+enum Side {
     /// The write is being sent.
     Stream,
     /// The write was cancelled before it was sent.
     Client,
 }
 
-impl Claim {
-    /// Claims the write for `by` unless it is already claimed, and returns the winner.
-    fn take(&self, by: Claimant) -> Claimant {
+impl SendRace {
+    /// Takes the write for `by` unless the other side has it, and returns the winner.
+    fn take(&self, by: Side) -> Side {
         *self.0.get_or_init(|| by)
     }
 
     fn is_sent(&self) -> bool {
-        self.0.get() == Some(&Claimant::Stream)
+        self.0.get() == Some(&Side::Stream)
     }
 }
 
@@ -156,7 +156,7 @@ impl WriteForwarder {
         timeout: Duration,
     ) -> Result<Bytes, TransportError> {
         let stream = self.stream(peer, node, version);
-        let claim = Claim::default();
+        let race = SendRace::default();
         let exchange = async {
             let share = self.share(ClientKey::current());
             let _own_permit = share.acquire().await;
@@ -165,14 +165,14 @@ impl WriteForwarder {
             let (reply, reply_channel) = oneshot::channel();
             let mut waiting = CancelOnDrop {
                 outstanding: Some(number),
-                claim: &claim,
+                race: &race,
                 commands: &stream.commands,
             };
             let write = Write {
                 number,
                 body,
                 reply,
-                claim: claim.clone(),
+                race: race.clone(),
             };
             // A closed stream drops the write, like any other write that it has not sent.
             drop(stream.commands.send(Command::Send(write)));
@@ -183,9 +183,9 @@ impl WriteForwarder {
         let exchanged = tokio::time::timeout(timeout, exchange).await;
         match exchanged {
             Ok(Some(reply)) => reply,
-            Ok(None) if claim.is_sent() => Err(closed(peer, "the forwarding task has stopped")),
+            Ok(None) if race.is_sent() => Err(closed(peer, "the forwarding task has stopped")),
             Ok(None) => Err(unreachable(peer, "the forwarding stream is closed")),
-            Err(_) if claim.is_sent() => {
+            Err(_) if race.is_sent() => {
                 let addr = peer.addr().to_owned();
                 let after = timeout;
                 Err(TransportError::TimedOut { addr, after })
@@ -237,14 +237,14 @@ impl WriteForwarder {
 /// Cancels an outstanding write when dropped.
 struct CancelOnDrop<'l> {
     outstanding: Option<u64>,
-    claim: &'l Claim,
+    race: &'l SendRace,
     commands: &'l mpsc::UnboundedSender<Command>,
 }
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(number) = self.outstanding
-            && self.claim.take(Claimant::Client) == Claimant::Stream
+            && self.race.take(Side::Client) == Side::Stream
         {
             // A closed stream has already cancelled all its writes.
             let _ = self.commands.send(Command::Cancel(number));
@@ -303,7 +303,7 @@ async fn send(
         let mut next = Some(first);
         while let Some(command) = next {
             match command {
-                Command::Send(write) if write.claim.take(Claimant::Stream) == Claimant::Client => {}
+                Command::Send(write) if write.race.take(Side::Stream) == Side::Client => {}
                 Command::Send(write) => {
                     bytes += write.body.len();
                     let earlier = waiters.lock().insert(write.number, write.reply);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use wallaby_runtime::health::checks::Problem;
-use wallaby_runtime::memory::pool::{Claim, Pool, Share};
+use wallaby_runtime::memory::pool::{Pool, RevocablePermit, Share};
 
 /// The backups of one database on this node.
 pub(crate) struct Backups {
@@ -29,13 +29,19 @@ impl Backups {
     }
 
     /// Returns the slot for a backup. A database without one waits for up to `timeout`.
-    pub(crate) async fn begin(&self, has_token: bool, timeout: Duration) -> Option<Claim> {
+    pub(crate) async fn begin(
+        &self,
+        has_token: bool,
+        timeout: Duration,
+    ) -> Option<RevocablePermit> {
         let permits = if has_token {
             &self.token_permits
         } else {
             &self.permits
         };
-        tokio::time::timeout(timeout, permits.claim()).await.ok()?
+        tokio::time::timeout(timeout, permits.take_revocable())
+            .await
+            .ok()?
     }
 
     pub(crate) fn record_success(&self) {

@@ -176,7 +176,7 @@ impl HealthMonitor {
         match self.mounts_status() {
             Some(status) => mounts::check(
                 &status,
-                &self.mounts.claims(),
+                &self.mounts.reporting_mounts(),
                 self.mounts.awaits_application(),
             ),
             None => mounts::check(&MountsStatus::default(), &[], false),

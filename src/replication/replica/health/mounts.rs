@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use crate::mount_registry::{Claim, SILENCE_AGE_MAX};
+use crate::mount_registry::{ReportingMount, SILENCE_AGE_MAX};
 use wallaby_mount_protocol::CommandState;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 
 pub(super) fn check(
     status: &MountsStatus,
-    claims: &[Claim],
+    reporting: &[ReportingMount],
     awaits_application: bool,
 ) -> [(Check, Option<Problem>); 3] {
     let mounts = || status.mounts.iter();
     let lag = mounts().find_map(lag).or_else(|| silence(status));
-    let commit = claims
+    let commit = reporting
         .iter()
         .find_map(failure)
         .or_else(|| mounts().find_map(rejection));
-    let lease =
-        holder(status, claims, awaits_application).or_else(|| claims.iter().find_map(standby));
+    let lease = holder(status, reporting, awaits_application)
+        .or_else(|| reporting.iter().find_map(standby));
     [
         (Check::MountLag, lag),
         (Check::MountCommit, commit),
@@ -70,22 +70,26 @@ fn rejection(mount: &MountStatus) -> Option<Problem> {
     ))
 }
 
-fn failure(claim: &Claim) -> Option<Problem> {
-    let cause = claim.report.failure.as_ref()?;
+fn failure(mount: &ReportingMount) -> Option<Problem> {
+    let cause = mount.report.failure.as_ref()?;
     Some(Problem::critical(
-        format!("Programs on the mount {} get errors: {cause}.", claim.name),
+        format!("Programs on the mount {} get errors: {cause}.", mount.name),
         "Remove the cause. A running mount reports it for 30 seconds after the last error.",
     ))
 }
 
 /// Once a mount that may write has a command, the application is meant to run.
-fn holder(status: &MountsStatus, claims: &[Claim], awaits_application: bool) -> Option<Problem> {
+fn holder(
+    status: &MountsStatus,
+    reporting: &[ReportingMount],
+    awaits_application: bool,
+) -> Option<Problem> {
     let is_wanted = status.is_leased
-        || claims
+        || reporting
             .iter()
-            .any(|claim| claim.may_write && claim.report.command.is_some());
-    let holder = claims.iter().find(|claim| claim.has_lease);
-    let cause = match holder.and_then(|claim| Some((&claim.name, claim.report.command.as_ref()?))) {
+            .any(|mount| mount.may_write && mount.report.command.is_some());
+    let holder = reporting.iter().find(|mount| mount.has_lease);
+    let cause = match holder.and_then(|mount| Some((&mount.name, mount.report.command.as_ref()?))) {
         Some((_, CommandState::Healthy)) => return None,
         Some((name, CommandState::Unhealthy(cause))) => {
             return Some(Problem::critical(
@@ -110,13 +114,13 @@ fn holder(status: &MountsStatus, claims: &[Claim], awaits_application: bool) -> 
     ))
 }
 
-fn standby(claim: &Claim) -> Option<Problem> {
-    let Some(CommandState::Unfit(cause) | CommandState::Unhealthy(cause)) = &claim.report.command
+fn standby(mount: &ReportingMount) -> Option<Problem> {
+    let Some(CommandState::Unfit(cause) | CommandState::Unhealthy(cause)) = &mount.report.command
     else {
         return None;
     };
     Some(Problem::warning(
-        format!("The standby {} could not take over: {cause}.", claim.name),
+        format!("The standby {} could not take over: {cause}.", mount.name),
         "Remove the cause, or stop that mount.",
     ))
 }

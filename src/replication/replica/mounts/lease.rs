@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::Mounts;
 use super::link::{Disconnect, Link};
-use crate::mount_registry::Claim;
+use crate::mount_registry::ReportingMount;
 use crate::settings_leader::WRITE_TIMEOUT;
 use wallaby_mount_protocol::{CommandState, HEARTBEAT_INTERVAL, LeaderMessage, MountId};
 use wallaby_raft_log::LeaderId;
@@ -228,16 +228,19 @@ async fn move_to(link: &Link<'_>, name: Option<&str>) -> Result<String, MoveErro
         return Err(MoveError::NotPermitted);
     }
     let running = || {
-        let holder = mounts.claims().into_iter().find(|claim| claim.has_lease)?;
+        let holder = mounts
+            .reporting_mounts()
+            .into_iter()
+            .find(|mount| mount.has_lease)?;
         let command = holder.report.command?;
         matches!(command, CommandState::Healthy | CommandState::Unhealthy(_)).then_some(holder.name)
     };
-    let is_candidate = |claim: &Claim| {
-        !claim.has_lease
-            && claim.report.command == Some(CommandState::Standby)
-            && name.is_none_or(|name| name == claim.name)
+    let is_candidate = |mount: &ReportingMount| {
+        !mount.has_lease
+            && mount.report.command == Some(CommandState::Standby)
+            && name.is_none_or(|name| name == mount.name)
     };
-    let Some(successor) = mounts.claims().into_iter().find(is_candidate) else {
+    let Some(successor) = mounts.reporting_mounts().into_iter().find(is_candidate) else {
         return running()
             .filter(|holder| Some(&**holder) == name)
             .ok_or(MoveError::NoStandby);

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use super::claim::ClaimedDirectory;
+use super::prepare::PreparedDirectory;
 use wallaby_pages::StartLock;
 use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
@@ -38,11 +38,11 @@ pub fn recover_offline(
     node: &NodeConfig,
     options: &DatabaseConfig,
 ) -> BoxFuture<'static, Result<Option<Offline>, Error>> {
-    let claimed = ClaimedDirectory::claim(GroupId::DEFAULT, node.clone(), options.clone());
+    let prepared = PreparedDirectory::prepare(GroupId::DEFAULT, node.clone(), options.clone());
     Box::pin(async move {
-        let ClaimedDirectory {
+        let PreparedDirectory {
             options, identity, ..
-        } = claimed.await?;
+        } = prepared.await?;
         let Some(cluster) = identity.cluster else {
             return Ok(None);
         };

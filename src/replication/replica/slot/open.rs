@@ -1,6 +1,6 @@
 //! Opens a replica: finds its cluster, runs recovery, and starts Raft.
 //!
-//! Each step is built from the values of the earlier ones: a claimed directory, a slot, recovered
+//! Each step is built from the values of the earlier ones: a prepared directory, a slot, recovered
 //! files, and a replica. Clients and peers learn of the replica last, through its slot.
 
 use std::sync::Arc;

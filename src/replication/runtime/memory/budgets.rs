@@ -24,7 +24,7 @@ pub struct Budgets {
     /// The log entries that are retained for change data capture.
     pub retained_entries: Pool,
     /// The disk space that is promised, but not used yet.
-    pub disk: DiskClaims,
+    pub disk: DiskDemand,
     /// The change feeds that are reading the log.
     pub reading_feeds: Arc<Semaphore>,
     /// The pieces of forwarded results that are in transit to this node.
@@ -42,7 +42,7 @@ pub struct Budgets {
 /// What the databases on one disk are about to write. These pools only count, because the free
 /// space is the limit.
 #[derive(Clone, Default)]
-pub struct DiskClaims {
+pub struct DiskDemand {
     /// The bytes for entries that followers have accepted.
     pub accepted: Pool,
     /// The bytes that writer threads are about to use.

@@ -3,8 +3,8 @@
 //! A database may use what is reserved for it, and half of what the other databases leave of the
 //! common amount. Databases that want more converge on equal parts, and one such part stays free
 //! for a newcomer. A [`Permit`] is never taken away, so the rule suits work that cannot be evicted.
-//! Enough databases together can still exhaust a pool. A [`Claim`] then goes from the database that
-//! holds the most, and among equals from the longest idle, to one that holds little.
+//! Enough databases together can still exhaust a pool. A [`RevocablePermit`] then goes from the
+//! database that holds the most, and among equals from the longest idle, to one that holds little.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,9 +28,9 @@ struct Common {
     /// What all shares use beyond their reservations.
     used: Mutex<usize>,
     released: Notify,
-    /// The claims, oldest first.
-    claims: Mutex<Vec<Weak<ClaimState>>>,
-    /// Orders the databases that wait for their first claim.
+    /// The revocable permits, oldest first.
+    revocable: Mutex<Vec<Weak<RevocableState>>>,
+    /// Orders the databases that wait for their first revocable permit.
     queue: tokio::sync::Mutex<()>,
 }
 
@@ -160,53 +160,53 @@ impl Share {
         })
     }
 
-    /// Claims one unit: within the limit, or else from another database.
+    /// Takes one unit: within the limit, or else from another database.
     #[must_use]
-    pub fn try_claim(&self) -> Option<Claim> {
-        let mut claims = self.0.pool.common.claims.lock();
-        let permit = self.try_take(1).or_else(|| self.take_over(&claims))?;
-        let state = Arc::new(ClaimState {
+    pub fn try_take_revocable(&self) -> Option<RevocablePermit> {
+        let mut revocable = self.0.pool.common.revocable.lock();
+        let permit = self.try_take(1).or_else(|| self.take_over(&revocable))?;
+        let state = Arc::new(RevocableState {
             permit: Mutex::new(Some(permit)),
             since: Instant::now(),
             idle_since: Mutex::default(),
             revocation: Semaphore::new(0),
         });
-        if claims.len() == claims.capacity() {
-            claims.retain(|claim| claim.strong_count() > 0);
+        if revocable.len() == revocable.capacity() {
+            revocable.retain(|taken| taken.strong_count() > 0);
         }
-        claims.push(Arc::downgrade(&state));
-        Some(Claim(state))
+        revocable.push(Arc::downgrade(&state));
+        Some(RevocablePermit(state))
     }
 
-    /// Like [`Self::try_claim`], but waits as long as this database has none.
-    pub async fn claim(&self) -> Option<Claim> {
+    /// Like [`Self::try_take_revocable`], but waits as long as this database has none.
+    pub async fn take_revocable(&self) -> Option<RevocablePermit> {
         if self.used() > 0 || self.0.pool.reserved > 0 {
-            return self.try_claim();
+            return self.try_take_revocable();
         }
         let _turn = self.0.pool.common.queue.lock().await;
         loop {
-            match self.try_claim() {
-                None if self.used() == 0 => tokio::time::sleep(CLAIM_GRACE / 50).await,
-                claim => return claim,
+            match self.try_take_revocable() {
+                None if self.used() == 0 => tokio::time::sleep(REVOCATION_GRACE / 50).await,
+                taken => return taken,
             }
         }
     }
 
-    fn take_over(&self, claims: &[Weak<ClaimState>]) -> Option<Permit> {
+    fn take_over(&self, revocable: &[Weak<RevocableState>]) -> Option<Permit> {
         let wanted = self.used() + 1;
-        let ranked = claims.iter().filter_map(|claim| {
-            let claim = claim.upgrade()?;
-            let account = Arc::clone(&claim.permit.lock().as_ref()?.account);
+        let ranked = revocable.iter().filter_map(|taken| {
+            let taken = taken.upgrade()?;
+            let account = Arc::clone(&taken.permit.lock().as_ref()?.account);
             let held = account
                 .used
                 .load(Ordering::Relaxed)
                 .saturating_sub(account.pool.reserved);
-            let idle = claim.idle_since.lock().map(|since| since.elapsed());
+            let idle = taken.idle_since.lock().map(|since| since.elapsed());
             // Between databases that hold little, short work ends by itself.
             let holds_more =
-                held >= 2 * wanted && (held > 3 || claim.since.elapsed() > CLAIM_GRACE);
-            let wastes = wanted == 1 && held > 0 && idle > Some(CLAIM_GRACE);
-            (holds_more || wastes).then_some(((held, idle), claim))
+                held >= 2 * wanted && (held > 3 || taken.since.elapsed() > REVOCATION_GRACE);
+            let wastes = wanted == 1 && held > 0 && idle > Some(REVOCATION_GRACE);
+            (holds_more || wastes).then_some(((held, idle), taken))
         });
         let (_, victim) = ranked.max_by_key(|(rank, _)| *rank)?;
         self.0.update(|used, _| *used += 1);
@@ -264,10 +264,10 @@ impl Drop for Permit {
 
 /// One unit of a [`Share`] that another database can take. The last clone releases it.
 #[derive(Clone, Debug)]
-pub struct Claim(Arc<ClaimState>);
+pub struct RevocablePermit(Arc<RevocableState>);
 
 #[derive(Debug)]
-struct ClaimState {
+struct RevocableState {
     permit: Mutex<Option<Permit>>,
     since: Instant,
     idle_since: Mutex<Option<Instant>>,
@@ -275,7 +275,7 @@ struct ClaimState {
     revocation: Semaphore,
 }
 
-impl Claim {
+impl RevocablePermit {
     /// Records progress that is worth `time`. From the first call on, all other time is idle.
     pub fn record_progress(&self, time: Duration) {
         let now = Instant::now();
@@ -289,7 +289,7 @@ impl Claim {
     }
 }
 
-const CLAIM_GRACE: Duration = Duration::from_secs(2);
+const REVOCATION_GRACE: Duration = Duration::from_secs(2);
 
 /// The shares of a pool by database, for an owner that has no other state for each database.
 pub struct Shares<K> {
@@ -307,14 +307,14 @@ impl<K: Ord> Shares<K> {
         }
     }
 
-    /// See [`Share::try_claim`].
-    pub fn take(&self, database: K) -> Option<Claim> {
+    /// See [`Share::try_take_revocable`].
+    pub fn take(&self, database: K) -> Option<RevocablePermit> {
         let mut shares = self.shares.lock();
         if !shares.contains_key(&database) {
             shares.retain(|_, share| share.used() > 0);
         }
         let share = shares.entry(database).or_insert_with(|| self.pool.share());
-        share.try_claim()
+        share.try_take_revocable()
     }
 }
 
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_takes_the_newest_claim_of_the_largest_holder() {
+    fn newcomer_takes_the_newest_permit_of_the_largest_holder() {
         let shares = Shares::new(8);
         let held = [1, 1, 1, 1, 2, 2, 3, 4, 5].map(|database| shares.take(database).unwrap());
         let revoked = (0..9).filter(|index| held[*index].0.revocation.is_closed());

@@ -112,7 +112,7 @@ pub(crate) struct Reservations {
     released: u64,
     entries: BTreeMap<u64, (LogId, Reservation)>,
     pub(crate) sum: Reservation,
-    /// The bytes that other databases have claimed. They delay only the start of a transaction, or
+    /// The bytes that other databases will need. They delay only the start of a transaction, or
     /// two incomplete ones could wait for each other.
     pub(crate) others_bytes: u64,
 }

@@ -28,7 +28,7 @@ use wallaby_raft_log::log::Log;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::checks::Problem;
-use wallaby_runtime::memory::budgets::DiskClaims;
+use wallaby_runtime::memory::budgets::DiskDemand;
 use wallaby_runtime::memory::pool::Share;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::sampled::Sampled;
@@ -62,7 +62,7 @@ pub struct DiskSpace {
     /// Tells the other databases the sum of `reservations`.
     accepted: Share,
     /// Tells them the space for the leader's current transaction, or else for the next checkpoint.
-    pub claimed: Share,
+    pub writer_demand: Share,
     /// The size in bytes that an operator allows the database.
     pub size_limit: Mutex<Option<u64>>,
     /// Async code uses the last measurement, because a hung disk would block its thread.
@@ -125,7 +125,7 @@ impl Limits {
     .missing_bytes.div_ceil(1 << 20)
 )]
 pub struct SnapshotShortage {
-    /// With less unclaimed space than this, the same transfer would fail again.
+    /// With less spare space than this, the same transfer would fail again.
     retry_bytes: u64,
     /// The additional space that suffices even if all remaining pages differ.
     missing_bytes: u64,
@@ -144,8 +144,8 @@ pub enum BlockedOperation {
 }
 
 impl DiskSpace {
-    /// Measures the disks of a database, which shares them with others through `claims`. Blocks.
-    pub fn new(options: &DatabaseConfig, claims: &DiskClaims) -> Self {
+    /// Measures the disks of a database, which shares them with others through `demand`. Blocks.
+    pub fn new(options: &DatabaseConfig, demand: &DiskDemand) -> Self {
         let disk = |dir: &Path| dir.metadata().map(|found| found.dev()).ok();
         let data_dir = options.data_dir.clone();
         let log_dir = options.data_dir.join("log");
@@ -166,8 +166,8 @@ impl DiskSpace {
             blocked: Mutex::default(),
             snapshot_shortage: Mutex::default(),
             reservations: Mutex::default(),
-            accepted: claims.accepted.share(),
-            claimed: claims.writers.share(),
+            accepted: demand.accepted.share(),
+            writer_demand: demand.writers.share(),
             size_limit: Mutex::default(),
             measured: Sampled::default(),
         };
@@ -500,7 +500,7 @@ impl DiskSpace {
     }
 
     /// The free bytes on the data disk that nothing else counts on. Blocks.
-    fn unclaimed_bytes(&self) -> u64 {
+    fn spare_bytes(&self) -> u64 {
         self.measure();
         self.data_free_bytes()
             .saturating_sub(self.others_bytes().saturating_add(UNOFFERED_BYTES))
@@ -519,15 +519,15 @@ impl DiskSpace {
         spooled_bytes: u64,
         more_bytes: RangeInclusive<u64>,
     ) -> Result<(), SnapshotShortage> {
-        let unclaimed = self.unclaimed_bytes();
+        let spare = self.spare_bytes();
         let growth = self.growth(database_bytes);
-        if growth + more_bytes.start() < unclaimed {
+        if growth + more_bytes.start() < spare {
             return Ok(());
         }
         Err(SnapshotShortage {
             // Without a margin, any fluctuation of the free space would start another attempt.
             retry_bytes: spooled_bytes + growth + more_bytes.start() + HEADROOM_BYTES,
-            missing_bytes: growth + more_bytes.end() + UNOFFERED_BYTES - unclaimed,
+            missing_bytes: growth + more_bytes.end() + UNOFFERED_BYTES - spare,
             since: Instant::now(),
         })
     }
@@ -549,7 +549,7 @@ impl DiskSpace {
         let last = *self.snapshot_shortage.lock();
         let recent = last.filter(|shortage| shortage.since.elapsed() < SNAPSHOT_RETRY_INTERVAL);
         if let Some(shortage) = recent {
-            if self.unclaimed_bytes() <= shortage.retry_bytes {
+            if self.spare_bytes() <= shortage.retry_bytes {
                 self.purge_requests.request(shortage.retry_bytes);
                 return Err(shortage);
             }
@@ -592,20 +592,22 @@ impl DiskSpace {
     }
 
     /// Keeps other databases from using the space that the main file needs for `page_count` pages.
-    pub(crate) fn claim_growth(&self, page_count: PageCount, page_size: PageSize) {
+    pub(crate) fn expect_growth(&self, page_count: PageCount, page_size: PageSize) {
         let bytes = u64::from(page_count.0) * u64::from(page_size.bytes());
-        self.claimed.set(self.growth(bytes));
+        self.writer_demand.set(self.growth(bytes));
     }
 
-    /// Withdraws all claims, because handles may outlive a closed database.
+    /// Withdraws all demand, because handles may outlive a closed database.
     pub fn close(&self) {
         self.release(u64::MAX);
-        self.claimed.set(0);
+        self.writer_demand.set(0);
     }
 
     /// The free space that the host's other databases count on.
     fn others_bytes(&self) -> u64 {
-        self.accepted.others().saturating_add(self.claimed.others()) as u64
+        self.accepted
+            .others()
+            .saturating_add(self.writer_demand.others()) as u64
     }
 
     /// Checks that there is enough space for the files that a node writes at startup.
@@ -738,7 +740,7 @@ mod tests {
     fn low_space_warning_clears_with_hysteresis() {
         let dir = Path::new("data");
         let options = DatabaseConfig::new(dir.to_owned());
-        let space = DiskSpace::new(&options, &DiskClaims::default());
+        let space = DiskSpace::new(&options, &DiskDemand::default());
         space.update_low_space_warning(dir, 100, 100);
         assert_eq!(space.low_space_warning(), None);
         space.update_low_space_warning(dir, 99, 100);

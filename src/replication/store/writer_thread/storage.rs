@@ -146,7 +146,7 @@ impl<'a> Storage<'a> {
         if let DatabaseState::Open(open) = &self.state {
             let pages = open.database.page_count();
             let page_size = open.database.page_size();
-            self.disk_space.claim_growth(pages, page_size);
+            self.disk_space.expect_growth(pages, page_size);
             // Another thread can publish a commit only while the writer thread runs SQL. It is not
             // running SQL now, so this position matches the page count and the hash below.
             let data = self.applied_state.positions().data;

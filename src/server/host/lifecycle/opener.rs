@@ -25,7 +25,7 @@ use crate::sizing;
 use crate::statistics::NodeStatistics;
 use wallaby_mutants::Bug;
 use wallaby_pages::Tenant;
-use wallaby_replica::{ClaimedDirectory, Database, Resources, describe_corruption, scrub_files};
+use wallaby_replica::{Database, PreparedDirectory, Resources, describe_corruption, scrub_files};
 use wallaby_runtime::auth::authorizer::Authorizer;
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
@@ -139,7 +139,7 @@ impl Opener {
             if_broken == IfBroken::Replace || wallaby_mutants::is(Bug::MissingReplicaRecreated);
         // Nothing would remove a replica that a late request creates after its tombstone is gone.
         let is_new = replaces
-            && opened.as_ref().is_err_and(ClaimedDirectory::is_corrupt)
+            && opened.as_ref().is_err_and(PreparedDirectory::is_corrupt)
             && self.catalog.plans_replica(key, self.nodes.own());
         if is_new {
             self.inventory.set_scrubbed_at(key, None);
@@ -157,7 +157,7 @@ impl Opener {
                 inventory.record_opening(key, &database, condition);
                 Ok(database)
             }
-            Err(error) if ClaimedDirectory::is_corrupt(&error) => {
+            Err(error) if PreparedDirectory::is_corrupt(&error) => {
                 tracing::info!(%error, "this node has no intact replica");
                 // The status must not wait for the finding to be synced.
                 self.table.handle(key, Event::Scanned(Condition::Broken));

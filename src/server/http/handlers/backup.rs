@@ -33,7 +33,7 @@ use wallaby_pages::{Shortage, Tenant};
 use wallaby_replica::{Backup, BackupFormat, BackupRequest};
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::auth::client::cancel_token;
-use wallaby_runtime::memory::pool::Claim;
+use wallaby_runtime::memory::pool::RevocablePermit;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::blocking::isolated;
 
@@ -134,10 +134,10 @@ async fn send(
     let (length, backup) = if version >= Version::HTTP_11 {
         (backup.bytes(), backup)
     } else {
-        let claim = backup.claim().clone();
+        let permit = backup.permit().clone();
         let measured = run_backup(
             server.database.tenant().clone(),
-            claim,
+            permit,
             move || match backup.measure() {
                 Ok(bytes) => Ok((Some(bytes), backup)),
                 Err(error) => Err(RequestError::Failed(format!("backup failed: {error}"))),
@@ -200,19 +200,19 @@ fn form(parameters: &Parameters) -> Option<BackupFormat> {
 /// `write_timeout`, the backup is aborted and its thread released.
 fn body(backup: Backup, tenant: Tenant, write_timeout: Duration) -> Body {
     let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-    let claim = backup.claim().clone();
-    claim.record_progress(Duration::ZERO);
+    let permit = backup.permit().clone();
+    permit.record_progress(Duration::ZERO);
     let mut out = ChunkWriter {
         buffer: Vec::with_capacity(CHUNK_BYTES),
         chunks: chunks.clone(),
-        claim: claim.clone(),
+        permit: permit.clone(),
         write_timeout,
         runtime: Handle::current(),
         sent_at: Instant::now(),
     };
     let write = move || backup.write_to(&mut out).and_then(|()| out.flush());
     let mut task = JoinSet::new();
-    let writing = run_backup(tenant, claim, write);
+    let writing = run_backup(tenant, permit, write);
     task.spawn(async move {
         let written = writing.await;
         if let Err(error) = written.map_err(io::Error::other).flatten() {
@@ -231,7 +231,7 @@ fn body(backup: Backup, tenant: Tenant, write_timeout: Duration) -> Body {
 /// Runs `work` until it completes, its slot is taken, or this future is dropped.
 fn run_backup<T: Send + 'static>(
     tenant: Tenant,
-    claim: Claim,
+    permit: RevocablePermit,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, RequestError>> {
     let cancel_token = cancel_token();
@@ -239,7 +239,7 @@ fn run_backup<T: Send + 'static>(
         let _cancel_on_drop = cancel_token.drop_guard();
         tokio::select! {
             biased;
-            () = claim.revoked() => {
+            () = permit.revoked() => {
                 tenant.gave_way(Shortage::Backups);
                 Err(RequestError::Busy(DISPLACED.to_owned()))
             }
@@ -255,7 +255,7 @@ struct ChunkWriter {
     write_timeout: Duration,
     runtime: Handle,
     sent_at: Instant,
-    claim: Claim,
+    permit: RevocablePermit,
 }
 
 impl Write for ChunkWriter {
@@ -282,16 +282,16 @@ impl Write for ChunkWriter {
             }
         };
         // The time that the server took for the chunk is not the client's fault.
-        self.claim.record_progress(self.sent_at.elapsed());
+        self.permit.record_progress(self.sent_at.elapsed());
         let sent = self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = self.claim.revoked() => Err(io::Error::other(DISPLACED)),
+                () = self.permit.revoked() => Err(io::Error::other(DISPLACED)),
                 () = evicted => Err(io::ErrorKind::OutOfMemory.into()),
                 sent = timeout(self.write_timeout, sending) => Ok(sent),
             }
         });
-        self.claim.record_progress(CHUNK_TIME_MAX);
+        self.permit.record_progress(CHUNK_TIME_MAX);
         self.sent_at = Instant::now();
         match sent? {
             Ok(Ok(())) => Ok(()),

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use wallaby_host::{DatabaseError, DatabaseGuard, DatabaseId, DatabaseRecord, Location};
-use wallaby_runtime::memory::pool::Claim;
+use wallaby_runtime::memory::pool::RevocablePermit;
 use wallaby_runtime::requests::RequestError;
 
 use crate::handlers::idempotency_key;
@@ -188,7 +188,7 @@ async fn duplicate(
 /// Sends a request through a tunnel, which the body of the response then owns.
 async fn exchange(
     tunnel: Tunnel,
-    claim: Option<Claim>,
+    permit: Option<RevocablePermit>,
     route: &Route,
     mut request: Request<Body>,
 ) -> hyper::Result<Response<Body>> {
@@ -211,7 +211,7 @@ async fn exchange(
     tasks.spawn(async move {
         tokio::select! {
             () = relaying => {}
-            Some(()) = OptionFuture::from(claim.as_ref().map(Claim::revoked)) => {}
+            Some(()) = OptionFuture::from(permit.as_ref().map(RevocablePermit::revoked)) => {}
             () = context.shutdown_started(), if is_endless => {}
             () = context.evicted(), if is_endless => {}
         }

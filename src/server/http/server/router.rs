@@ -246,7 +246,7 @@ async fn dispatch_named(
         return deny(routed, request).await;
     }
     context.charge_connection_to_database(record.uuid);
-    let Some(claim) = server.requests.take(record.uuid) else {
+    let Some(permit) = server.requests.take(record.uuid) else {
         body::ignore(request).await;
         server.history.record_error();
         let busy = "too many requests for the database are active; send the request again later";
@@ -257,7 +257,7 @@ async fn dispatch_named(
     let shortage = tokio::select! {
         biased;
         response = serve_named(server, record, routed, &context, request) => return response,
-        () = claim.revoked() => Shortage::Requests,
+        () = permit.revoked() => Shortage::Requests,
         () = context.holder().cancelled(&charged) => Shortage::Bodies,
     };
     shortage.record(name);

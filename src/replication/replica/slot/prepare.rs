@@ -11,20 +11,20 @@ use wallaby_transport::{BoxFuture, GroupId};
 use wallaby_wal::ClusterId;
 
 /// A data directory that holds a replica of the right database, or is ready for a new one.
-pub struct ClaimedDirectory {
+pub struct PreparedDirectory {
     pub(super) id: GroupId,
     pub(super) node: NodeConfig,
     pub(super) options: DatabaseConfig,
     pub(super) identity: Identity,
 }
 
-impl ClaimedDirectory {
+impl PreparedDirectory {
     /// Creates the directory if necessary, and completes a rebuild or a manual recovery in it.
     ///
     /// # Errors
     ///
     /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
-    pub fn claim(
+    pub fn prepare(
         id: GroupId,
         node: NodeConfig,
         mut options: DatabaseConfig,
