@@ -300,7 +300,7 @@ fn request_review(store: &Store) -> Result<(), wallaby_archive::Error> {
 fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let database = flags.database.as_deref();
     let store = flags.source.store(&flags.subject, database)?;
-    let snapshots = Snapshots {
+    let snapshots = SnapshotRequests {
         timeline: flags.source.id(),
         timeout: Duration::from_secs(flags.wait),
         started: Instant::now(),
@@ -321,7 +321,7 @@ fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
 }
 
 /// Requests snapshots, and waits for as long as some of them arrive.
-struct Snapshots {
+struct SnapshotRequests {
     timeline: Option<TimelineId>,
     timeout: Duration,
     started: Instant,
@@ -332,7 +332,7 @@ struct Snapshots {
 /// The end of the archive when a snapshot was requested, unless the archive lacked the database.
 type Requested = Option<(TimelineId, u64)>;
 
-impl Snapshots {
+impl SnapshotRequests {
     fn take(&self, store: &Store, output: &mut Output) -> Result<(), ClientError> {
         let requested = self.request(store)?;
         if requested.is_none() && store.is_default() {

@@ -11,9 +11,9 @@ mod fast_path;
 pub(crate) mod linear;
 mod queue;
 mod read;
+mod read_locks;
 pub(crate) mod read_only;
 mod reader;
-mod snapshots;
 mod threads;
 
 use std::fmt;
@@ -35,8 +35,8 @@ use crate::writer::SetupError;
 pub(crate) use connections::Connections;
 use queue::{Job, LaneId, Work};
 pub use read::{HeldReader, ReadResult};
-use snapshots::HeldSnapshots;
-pub use snapshots::WalBlockers;
+use read_locks::HeldReadLocks;
+pub use read_locks::WalBlockers;
 pub use threads::ReaderThreads;
 use wallaby_pages::{PageCheck, Tenant};
 
@@ -84,7 +84,7 @@ struct Source {
     shutdown: Arc<AtomicBool>,
     fast_path: FastPath,
     connections: Connections,
-    snapshots: HeldSnapshots,
+    read_locks: HeldReadLocks,
 }
 
 /// The utilization of the reader pool.
@@ -128,7 +128,7 @@ impl Readers {
             page_check,
             shutdown,
             fast_path: FastPath::default(),
-            snapshots: HeldSnapshots::default(),
+            read_locks: HeldReadLocks::default(),
         });
         Ok(Self { source })
     }
@@ -161,7 +161,7 @@ impl Readers {
     pub fn wal_blockers(&self) -> WalBlockers {
         let source = &self.source;
         let has_long_query = source.options.threads.has_unlimited_jobs(source.lane);
-        source.snapshots.blockers(has_long_query)
+        source.read_locks.blockers(has_long_query)
     }
 
     /// Returns the current utilization, which excludes the fast path.

@@ -21,14 +21,14 @@ enum Stream {
     /// The mount has received a part of a commit. The hash is that of the database with the pages
     /// so far.
     Commit(Injection, DatabaseHash),
-    Snapshot(Snapshot),
+    Comparison(Comparison),
 }
 
 /// The receiver of the leader's updates, which keeps the local copy up to date.
 #[derive(Default)]
 pub(crate) struct Follower {
     stream: Stream,
-    /// Whether the local copy has a corrupt page. The next complete snapshot repairs it.
+    /// Whether the local copy has a corrupt page. The next complete comparison repairs it.
     needs_repair: bool,
     /// When the cache last failed, unless it has accepted a commit since.
     failed_at: Option<Instant>,
@@ -52,7 +52,7 @@ impl Follower {
     }
 
     pub(crate) const fn is_appending(&self) -> bool {
-        matches!(self.stream, Stream::Commit(..) | Stream::Snapshot(_))
+        matches!(self.stream, Stream::Commit(..) | Stream::Comparison(_))
     }
 
     const fn has_failed(&self) -> bool {
@@ -60,9 +60,9 @@ impl Follower {
     }
 
     pub(crate) const fn repair(&mut self) {
-        // A snapshot in progress is not restarted. If it misses the corrupt page, the next read of
+        // A comparison in progress is not restarted. If it misses the corrupt page, the next read of
         // that page reports it again.
-        self.needs_repair |= !matches!(self.stream, Stream::Requested | Stream::Snapshot(_));
+        self.needs_repair |= !matches!(self.stream, Stream::Requested | Stream::Comparison(_));
     }
 
     /// Asks the leader for updates if they have stopped, or if the copy needs a repair. No local
@@ -88,7 +88,7 @@ impl Follower {
         // The stream does not become idle before a repair, because a program could then begin to
         // write, and interrupt it.
         self.stream = if self.needs_repair {
-            Stream::Snapshot(Snapshot::default())
+            Stream::Comparison(Comparison::default())
         } else {
             Stream::Idle
         };
@@ -131,11 +131,11 @@ impl Follower {
             self.report_blocked(pid);
             return Ok(());
         }
-        let ends_snapshot = matches!(update, Update::Complete { .. });
+        let ends_comparison = matches!(update, Update::Complete { .. });
         match apply(stream, update, copy, outbox) {
             Ok(next) => {
                 self.stream = next;
-                self.needs_repair &= !ends_snapshot;
+                self.needs_repair &= !ends_comparison;
             }
             Err(error) if !copy.exists() => return Err(error),
             Err(error) => {
@@ -175,9 +175,9 @@ fn apply(
     copy: &mut LocalCopy,
     outbox: &mut Outbox,
 ) -> Result<Stream, CacheError> {
-    let mut snapshot = match (stream, &update) {
-        (_, Update::Compare { first: 1, .. }) => Snapshot::default(),
-        (Stream::Snapshot(snapshot), _) => snapshot,
+    let mut comparison = match (stream, &update) {
+        (_, Update::Compare { first: 1, .. }) => Comparison::default(),
+        (Stream::Comparison(comparison), _) => comparison,
         (stream, _) => {
             let Update::Delta(index, bytes) = update else {
                 return Err(CacheError::Mismatch);
@@ -187,19 +187,19 @@ fn apply(
     };
     match update {
         Update::Compare { count, .. } => {
-            snapshot.compare(count, copy)?;
-            let hashes = snapshot.compared.iter().map(|hash| hash.0).collect();
+            comparison.compare(count, copy)?;
+            let hashes = comparison.compared.iter().map(|hash| hash.0).collect();
             outbox.send(&MountMessage::Hashes(hashes));
         }
         Update::Pages(pages) => pages
             .into_iter()
-            .try_for_each(|page| snapshot.replace(page, copy))?,
-        Update::Complete { index, hash } if hash == snapshot.hash.0 => {
-            return snapshot.complete(index, copy).map(|()| Stream::Idle);
+            .try_for_each(|page| comparison.replace(page, copy))?,
+        Update::Complete { index, hash } if hash == comparison.hash.0 => {
+            return comparison.complete(index, copy).map(|()| Stream::Idle);
         }
         Update::Complete { .. } | Update::Delta(..) => return Err(CacheError::Mismatch),
     }
-    Ok(Stream::Snapshot(snapshot))
+    Ok(Stream::Comparison(comparison))
 }
 
 fn apply_chunk(
@@ -240,7 +240,7 @@ fn apply_chunk(
 /// A comparison with the leader's pages. The first copy takes the differences into its main file,
 /// and a copy that programs read takes them as one commit.
 #[derive(Default)]
-struct Snapshot {
+struct Comparison {
     /// The number of pages that have been compared. `hash` is the sum of their hashes.
     page_count: PageCount,
     hash: DatabaseHash,
@@ -250,7 +250,7 @@ struct Snapshot {
     received_pages: u64,
 }
 
-impl Snapshot {
+impl Comparison {
     /// Hashes the next `count` pages of the local copy. The pages themselves are read, so that the
     /// leader replaces a corrupt one too.
     fn compare(&mut self, count: u32, copy: &LocalCopy) -> Result<(), CacheError> {

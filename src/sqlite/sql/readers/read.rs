@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::queue::{Job, TimeLimit, Work};
-use super::snapshots::HeldSnapshot;
+use super::read_locks::HeldReadLock;
 use super::{QueueFull, Readers, Source};
 use crate::guard::cancellation::CancelToken;
 use crate::program::{Paging, Program};
@@ -24,17 +24,17 @@ use wallaby_pages::CorruptPage;
 pub struct HeldReader {
     reader: Box<Reader>,
     /// `None` until the transaction first reads.
-    snapshot: Option<Arc<HeldSnapshot>>,
+    read_lock: Option<Arc<HeldReadLock>>,
 }
 
 impl HeldReader {
-    /// Prepares `reader` to wait for its client. `snapshot` is from the previous request.
-    fn new(source: &Source, mut reader: Reader, snapshot: Option<Arc<HeldSnapshot>>) -> Self {
+    /// Prepares `reader` to wait for its client. `read_lock` is from the previous request.
+    fn new(source: &Source, mut reader: Reader, read_lock: Option<Arc<HeldReadLock>>) -> Self {
         reader.shrink();
-        let insert = || reader.has_snapshot().then(|| source.snapshots.insert());
-        let snapshot = snapshot.or_else(insert);
+        let insert = || reader.has_read_lock().then(|| source.read_locks.insert());
+        let read_lock = read_lock.or_else(insert);
         Self {
-            snapshot: snapshot.inspect(|snapshot| snapshot.set_idle(true)),
+            read_lock: read_lock.inspect(|read_lock| read_lock.set_idle(true)),
             reader: Box::new(reader),
         }
     }
@@ -188,9 +188,9 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
         }
     };
     let was_held = held.is_some();
-    let (held, snapshot) = held.map_or((None, None), |held| (Some(*held.reader), held.snapshot));
-    if let Some(snapshot) = &snapshot {
-        snapshot.set_idle(false);
+    let (held, read_lock) = held.map_or((None, None), |held| (Some(*held.reader), held.read_lock));
+    if let Some(read_lock) = &read_lock {
+        read_lock.set_idle(false);
     }
     let mut reader = match held.map_or_else(|| source.take_reader(), Ok) {
         Ok(reader) => reader,
@@ -224,7 +224,7 @@ pub(super) fn run(mut job: Job, limit: TimeLimit) -> Option<Job> {
     }
     let has_failed = read.is_err() || reply.is_some_and(|reply| reply.error.is_some());
     let held = hold_if_needed(source, program, reader, has_failed)
-        .map(|reader| HeldReader::new(source, reader, snapshot));
+        .map(|reader| HeldReader::new(source, reader, read_lock));
     let Some(read) = read.transpose() else {
         job.work = Work::Read(held, done);
         return Some(job);

@@ -250,8 +250,8 @@ impl Reader {
         self.connection.is_autocommit() && !self.executor.is_suspended()
     }
 
-    /// Returns whether the connection holds a snapshot, which BEGIN alone does not take.
-    pub(crate) fn has_snapshot(&self) -> bool {
+    /// Returns whether the connection holds a read lock, which BEGIN alone does not take.
+    pub(crate) fn has_read_lock(&self) -> bool {
         self.connection.transaction_state(Some(c"main")) != Ok(TransactionState::None)
     }
 

@@ -1,4 +1,4 @@
-//! The snapshots that read transactions and suspended queries hold between requests.
+//! The read locks that read transactions and suspended queries hold between requests.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;
@@ -10,31 +10,31 @@ use parking_lot::Mutex;
 pub struct WalBlockers {
     /// Whether a query is running without a time slice.
     pub has_long_query: bool,
-    /// Since when the oldest snapshot of a session has been held.
+    /// Since when the oldest read lock of a session has been held.
     pub held_since: Option<Instant>,
     /// Since when the idlest of these sessions has been waiting for its client.
     pub idle_since: Option<Instant>,
 }
 
 #[derive(Default)]
-pub(super) struct HeldSnapshots(Mutex<Vec<Weak<HeldSnapshot>>>);
+pub(super) struct HeldReadLocks(Mutex<Vec<Weak<HeldReadLock>>>);
 
-pub(super) struct HeldSnapshot {
+pub(super) struct HeldReadLock {
     since: Instant,
     idle_since: Mutex<Option<Instant>>,
 }
 
-impl HeldSnapshots {
-    /// Registers a snapshot for as long as the result exists.
-    pub(super) fn insert(&self) -> Arc<HeldSnapshot> {
-        let snapshot = Arc::new(HeldSnapshot {
+impl HeldReadLocks {
+    /// Registers a read lock for as long as the result exists.
+    pub(super) fn insert(&self) -> Arc<HeldReadLock> {
+        let read_lock = Arc::new(HeldReadLock {
             since: Instant::now(),
             idle_since: Mutex::default(),
         });
         let mut all = self.0.lock();
-        all.retain(|snapshot| snapshot.strong_count() > 0);
-        all.push(Arc::downgrade(&snapshot));
-        snapshot
+        all.retain(|read_lock| read_lock.strong_count() > 0);
+        all.push(Arc::downgrade(&read_lock));
+        read_lock
     }
 
     pub(super) fn blockers(&self, has_long_query: bool) -> WalBlockers {
@@ -48,7 +48,7 @@ impl HeldSnapshots {
     }
 }
 
-impl HeldSnapshot {
+impl HeldReadLock {
     pub(super) fn set_idle(&self, is_idle: bool) {
         *self.idle_since.lock() = is_idle.then(Instant::now);
     }
