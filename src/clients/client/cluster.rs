@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body};
@@ -192,6 +193,15 @@ impl Cluster {
     /// Those of [`Self::download`], and [`ClientError::UnexpectedResponse`] for invalid JSON.
     pub fn json(&self, path: &str) -> Result<Value, ClientError> {
         parse_json(self.download(path, request::read_text)?).map(|response| response.content)
+    }
+
+    /// Reads the last response, or a part of it, as a `T`. The caller keeps `json` for `--json`,
+    /// which also prints the fields that only a newer node knows.
+    pub(crate) fn decode<T: DeserializeOwned>(&self, json: &Value) -> Result<T, ClientError> {
+        T::deserialize(json).map_err(|source| ClientError::InvalidResponse {
+            url: self.node(),
+            source,
+        })
     }
 
     /// Sends an administrative request with a JSON body, and discards the response.

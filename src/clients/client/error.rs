@@ -71,6 +71,17 @@ pub enum ClientError {
         /// The I/O error.
         source: io::Error,
     },
+    /// A JSON response lacks a field, or has one of another type.
+    #[error(
+        "unexpected response from {url}: {source}; check that the address is that of a Wallaby \
+         node, and use the node's release of this command"
+    )]
+    InvalidResponse {
+        /// The URL of the node.
+        url: String,
+        /// What is missing or wrong.
+        source: serde_json::Error,
+    },
     /// A restore has loaded the data, but could not turn on a setting of the archived state.
     #[error("the data is restored, but a setting is not. {name}: {cause}. Run `{command}`")]
     SettingNotRestored {
@@ -432,7 +443,10 @@ impl ClientError {
     pub(crate) const fn is_error_response(&self) -> bool {
         matches!(
             self,
-            Self::Rejected { .. } | Self::Sql(_) | Self::UnexpectedResponse(_)
+            Self::Rejected { .. }
+                | Self::Sql(_)
+                | Self::UnexpectedResponse(_)
+                | Self::InvalidResponse { .. }
         )
     }
 }

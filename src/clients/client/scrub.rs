@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanDuration, ProgressBar};
 use serde_json::{Value, json};
+use wallaby_api::scrub::ScrubReport;
 
 use crate::address;
 use crate::cluster::Cluster;
@@ -35,18 +36,16 @@ pub fn run(flags: &ScrubFlags) -> Result<(), ClientError> {
     let mut noted_at = Instant::now();
     let mut totals = Totals::default();
     loop {
-        let reply = cluster.post_idempotent(&path, &json!({}))?;
-        let (Some(id), Some(remaining)) = (reply["id"].as_str(), reply["remaining"].as_u64())
-        else {
-            return Err(ClientError::UnexpectedResponse(cluster.node()));
-        };
-        bar.suspend(|| totals.add(&reply));
-        if remaining == 0 {
+        let json = cluster.post_idempotent(&path, &json!({}))?;
+        let scrub: ScrubReport = cluster.decode(&json)?;
+        bar.suspend(|| totals.add(&scrub, json));
+        if scrub.remaining == 0 {
             break;
         }
-        path = format!("/scrub?after={id}");
+        path = format!("/scrub?after={}", scrub.id);
         let done = totals.databases;
-        bar.set_message(format!("Scrubbed {done} of {} databases", done + remaining));
+        let all = done + scrub.remaining;
+        bar.set_message(format!("Scrubbed {done} of {all} databases"));
         if bar.is_hidden() && noted_at.elapsed() > NOTE_INTERVAL {
             noted_at = Instant::now();
             note(bar.message());
@@ -70,7 +69,7 @@ pub(crate) fn summary(ages: &Value) -> String {
 
 #[derive(Default)]
 struct Totals {
-    databases: u64,
+    databases: usize,
     intact: u64,
     repaired: u64,
     failed: u64,
@@ -80,31 +79,30 @@ struct Totals {
 
 impl Totals {
     /// Counts the replicas of one database, and prints those that were not intact.
-    fn add(&mut self, reply: &Value) {
-        let database = reply["database"].as_str().unwrap_or_default();
+    fn add(&mut self, scrub: &ScrubReport, json: Value) {
+        let database = &scrub.database;
         let before = self.repaired + self.failed;
-        self.databases += u64::from(!database.is_empty());
-        for (node, replica) in reply["replicas"].as_object().into_iter().flatten() {
-            let found = replica["found"].as_array().map_or(&[][..], Vec::as_slice);
-            if let Some(error) = replica["error"].as_str() {
+        self.databases += usize::from(!database.is_empty());
+        for (node, replica) in &scrub.replicas {
+            if let Some(error) = &replica.error {
                 self.failed += 1;
                 print_line(format_args!("{database} on {node}: FAILED: {error}"));
-            } else if found.is_empty() {
+            } else if replica.found.is_empty() {
                 self.intact += 1;
             } else {
                 self.repaired += 1;
                 print_line(format_args!("{database} on {node}: repaired"));
             }
-            for finding in found.iter().filter_map(Value::as_str) {
+            for finding in &replica.found {
                 print_line(format_args!("  {finding}"));
             }
         }
-        if let Some(error) = reply["error"].as_str() {
+        if let Some(error) = &scrub.error {
             self.failed += 1;
             print_line(format_args!("{database}: FAILED: {error}"));
         }
         if self.repaired + self.failed > before {
-            self.findings.push(reply.clone());
+            self.findings.push(json);
         }
     }
 

@@ -76,7 +76,7 @@ pub use error::DatabaseError;
 pub use health::summary::{DatabasesSummary, NodeSummary};
 pub use host::Host;
 pub use lifecycle::open_replica::{DatabaseGuard, Occupant};
-pub use maintenance::scrub::{ReplicaReport, ScrubReport, ScrubTarget};
+pub use maintenance::scrub::ScrubTarget;
 pub use operations::{
     ArchiveView, ArchivedCopy, Commit, Download, Downloaded, Jobs, Operations, ReviewRequest,
 };

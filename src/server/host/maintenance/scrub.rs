@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
+use wallaby_api::scrub::{ReplicaReport, ScrubReport};
 
 use super::local_scrub::LocalScrub;
 use crate::catalog::store::CatalogStore;
@@ -23,30 +23,6 @@ pub enum ScrubTarget<'a> {
     Named(&'a str),
     /// The first of all databases, or the one after this [`ScrubReport::id`].
     After(Option<&'a str>),
-}
-
-/// The result of scrubbing one database. Its fields are those of the HTTP response.
-#[derive(Default, Serialize)]
-pub struct ScrubReport {
-    /// The name of the database.
-    pub database: String,
-    /// The position of the database among all.
-    pub id: String,
-    /// The result on each node, by its name.
-    pub replicas: BTreeMap<String, ReplicaReport>,
-    /// A failure that concerns no single replica.
-    pub error: Option<String>,
-    /// The number of databases that follow.
-    pub remaining: usize,
-}
-
-/// The result of scrubbing one replica.
-#[derive(Default, Serialize)]
-pub struct ReplicaReport {
-    /// The corruption that the scrub has met.
-    pub found: Vec<String>,
-    /// Why the replica is not known to be intact now.
-    pub error: Option<String>,
 }
 
 /// Has every node of a database scrub its replica. Below, `None` is the default database.
@@ -151,7 +127,7 @@ async fn scrub(
         let mut is_complete = true;
         for (name, Scrubbed { found, outcome }) in names.into_iter().zip(responses) {
             let report = reports.entry(name.clone()).or_default();
-            report.add(found, &outcome);
+            add_findings(report, found, &outcome);
             let (error, timeout) = match outcome {
                 ScrubOutcome::Intact => (None, Duration::ZERO),
                 ScrubOutcome::Failed(error) => (Some(error), Duration::ZERO),
@@ -196,16 +172,16 @@ async fn ask(nodes: &Nodes, local: &LocalScrub, name: &str, request: Scrub) -> S
     }
 }
 
-impl ReplicaReport {
-    fn add(&mut self, found: Vec<String>, outcome: &ScrubOutcome) {
-        for finding in found {
-            if !self.found.contains(&finding) {
-                self.found.push(finding);
-            }
+fn add_findings(report: &mut ReplicaReport, found: Vec<String>, outcome: &ScrubOutcome) {
+    for finding in found {
+        if !report.found.contains(&finding) {
+            report.found.push(finding);
         }
-        if self.found.is_empty() && matches!(outcome, ScrubOutcome::Broken) {
-            self.found.push("the replica is missing or corrupt".into());
-        }
+    }
+    if report.found.is_empty() && matches!(outcome, ScrubOutcome::Broken) {
+        report
+            .found
+            .push("the replica is missing or corrupt".into());
     }
 }
 

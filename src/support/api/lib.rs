@@ -1,0 +1,15 @@
+//! The JSON responses that the server writes and the commands read. Both use these types, so the
+//! compiler checks that they agree.
+//!
+//! The names of the fields are a public interface, which the console and the OpenAPI document also
+//! use. A command may be older or newer than the node. It ignores the fields that it does not know,
+//! and a new field must be an `Option` or have `#[serde(default)]`.
+//!
+//! `/status` and the `wallaby` object of `/nodes` sort their keys. Other responses have them in the
+//! order of the fields.
+//!
+//! | Module | Response |
+//! |---|---|
+//! | [`scrub`] | `POST /scrub` |
+
+pub mod scrub;
