@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{HumanDuration, ProgressBar};
 use serde_json::{Value, json};
+use wallaby_api::health::Scrubs;
 use wallaby_api::scrub::ScrubReport;
 
 use crate::address;
@@ -56,9 +57,10 @@ pub fn run(flags: &ScrubFlags) -> Result<(), ClientError> {
 }
 
 /// The line of `wallaby status` about the ages of the scrubs.
-pub(crate) fn summary(ages: &Value) -> String {
-    let oldest = ages["oldest_seconds"].as_u64().map(Duration::from_secs);
-    let age = match (ages["never_scrubbed"].as_u64(), oldest.map(HumanDuration)) {
+pub(crate) fn summary(scrubs: Option<&Scrubs>) -> String {
+    let oldest = scrubs.and_then(|scrubs| scrubs.oldest_seconds);
+    let oldest = oldest.map(|seconds| HumanDuration(Duration::from_secs(seconds)));
+    let age = match (scrubs.map(|scrubs| scrubs.never_scrubbed), oldest) {
         (None, _) => "unknown, because a node has not reported its own".to_owned(),
         (Some(_), None) => "never".to_owned(),
         (Some(0), Some(age)) => format!("{age} ago"),

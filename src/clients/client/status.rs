@@ -1,14 +1,13 @@
 //! `wallaby status`: shows the promises, the problems with their remedies, and the members.
 
-use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use indicatif::HumanDuration;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
+use wallaby_api::health::{Archive, Health, HealthStatus, Problem, Verdict};
 
 use crate::changes;
 use crate::cluster::Cluster;
@@ -53,24 +52,12 @@ pub struct StatusFlags {
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let status = poll(&cluster, flags)?;
-    let mut json = json!({
-        "changes": status.changes,
-        "members": status.members,
-        "mounts": status.mounts,
-        "sizes": status.sizes,
-    });
-    for (key, value) in status.health.as_object().into_iter().flatten() {
-        json[key] = value.clone();
-    }
-    if status.databases["total"].is_u64() {
-        json["databases"] = status.databases.clone();
-    }
     let stop = status.node_to_stop(flags);
     let verdict = status.outcome(flags);
     match (stop, &verdict) {
         (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
-        (Some(node), _) => report(status.render_stop(node), &json),
-        (None, _) => report(status.render(), &json),
+        (Some(node), _) => report(status.render_stop(node), &status.json),
+        (None, _) => report(status.render(), &status.json),
     }
     verdict
 }
@@ -141,55 +128,20 @@ impl Progress {
     }
 }
 
-/// What the node has concluded. The client prints this, and judges nothing itself.
-#[derive(Deserialize)]
-struct Verdicts {
-    status: Overall,
-    /// Unlike `status`, this ignores advice. Release 0.4 does not send it.
-    verdict: Option<Verdict>,
-    promises: BTreeMap<String, Verdict>,
-    stop: BTreeMap<String, StopVerdict>,
-}
-
-#[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Overall {
-    Ok,
-    Pending,
-    #[serde(other)]
-    Failing,
-}
-
-#[derive(Clone, Copy, Deserialize, PartialEq)]
-#[serde(rename_all = "lowercase")]
-enum Verdict {
-    Yes,
-    /// The cluster is configured without redundancy.
-    None,
-    No,
-    #[serde(other)]
-    Unknown,
-}
-
-/// Whether every database keeps its quorum without one node.
-#[derive(Deserialize)]
-struct StopVerdict {
-    redundant: Verdict,
-    reason: String,
-}
-
 /// The members of a cluster and its health, as one node reports them.
 pub(crate) struct Status {
     /// The named database that the members, sizes, mounts and recovery window belong to.
     database: Option<String>,
     members: Vec<Value>,
-    /// `None` if the credentials do not allow seeing the health.
-    verdicts: Option<Verdicts>,
-    health: Value,
+    /// What the node has concluded, or `None` if the credentials do not allow seeing that. The
+    /// client prints it, and judges nothing itself.
+    health: Option<Health>,
     changes: Value,
     mounts: Value,
     databases: Value,
     sizes: Value,
+    /// The output of `--json`.
+    json: Value,
 }
 
 impl Status {
@@ -199,10 +151,10 @@ impl Status {
         let status = Self::fetch_once(cluster)?;
         let is_reachable = |member: &Value| member["reachable"] == true;
         let available = status
-            .verdicts
+            .health
             .as_ref()
-            .and_then(|verdicts| verdicts.promises.get("available"));
-        if (available == Some(&Verdict::Yes) && !status.leader().is_some_and(is_reachable))
+            .map(|health| health.promises.available);
+        if (available == Some(Verdict::Kept) && !status.leader().is_some_and(is_reachable))
             || (status.check_all().is_ok() && !status.members.iter().all(is_reachable))
         {
             return Self::fetch_once(cluster);
@@ -213,20 +165,24 @@ impl Status {
     /// Fetches the members first: that makes the node poll its peers, so the health is current.
     fn fetch_once(cluster: &Cluster) -> Result<Self, ClientError> {
         let (database, members) = fetch_members(cluster)?;
-        let mut status = cluster.json("/status?probe")?;
+        let status = cluster.json("/status?probe")?;
         if !status.is_object() {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
         }
         Ok(Self {
+            json: json_output(&status, &json!(members)),
             database,
             members,
-            verdicts: Verdicts::deserialize(&status["health"]).ok(),
-            health: status["health"].take(),
-            changes: status["changes"].take(),
-            mounts: status["mounts"].take(),
-            databases: status["databases"].take(),
+            health: cluster.decode(&status["health"])?,
+            changes: status["changes"].clone(),
+            mounts: status["mounts"].clone(),
+            databases: status["databases"].clone(),
             sizes: sizes(&status["store"]),
         })
+    }
+
+    fn health(&self) -> Result<&Health, ClientError> {
+        self.health.as_ref().ok_or(ClientError::HealthHidden)
     }
 
     fn node_to_stop<'a>(&'a self, flags: &'a StatusFlags) -> Option<&'a str> {
@@ -253,32 +209,30 @@ impl Status {
     }
 
     fn check_all(&self) -> Result<(), ClientError> {
-        let verdicts = self.verdicts.as_ref().ok_or(ClientError::HealthHidden)?;
-        match verdicts.status {
-            Overall::Ok => Ok(()),
-            Overall::Pending => Err(ClientError::HealthPending),
-            Overall::Failing => Err(ClientError::Unhealthy),
+        match self.health()?.status {
+            HealthStatus::Ok => Ok(()),
+            HealthStatus::Pending => Err(ClientError::HealthPending),
+            HealthStatus::Warning | HealthStatus::Critical => Err(ClientError::Unhealthy),
         }
     }
 
     fn check_promises(&self) -> Result<(), ClientError> {
-        match self.verdicts.as_ref().and_then(|verdicts| verdicts.verdict) {
-            Some(Verdict::Yes | Verdict::None) => Ok(()),
-            Some(Verdict::No) => Err(ClientError::Unhealthy),
-            Some(Verdict::Unknown) => Err(ClientError::HealthPending),
-            None => self.check_all(),
+        match self.health()?.verdict {
+            Verdict::Kept | Verdict::NotIntended => Ok(()),
+            Verdict::Broken => Err(ClientError::Unhealthy),
+            Verdict::Unknown => Err(ClientError::HealthPending),
         }
     }
 
     fn check_stop(&self, node: &str) -> Result<(), ClientError> {
-        let verdicts = self.verdicts.as_ref().ok_or(ClientError::HealthHidden)?;
+        let health = self.health()?;
         // Without a leader, the node that responds may not know the members.
         if self.leader().is_some() && !self.members.iter().any(|member| member["id"] == node) {
             return Err(ClientError::UnknownMember(node.to_owned()));
         }
-        match verdicts.stop.get(node).map(|stop| stop.redundant) {
-            Some(Verdict::Yes | Verdict::None) => Ok(()),
-            Some(Verdict::No) => Err(ClientError::NodeNeeded(node.to_owned())),
+        match health.stop.get(node).map(|stop| stop.redundant) {
+            Some(Verdict::Kept | Verdict::NotIntended) => Ok(()),
+            Some(Verdict::Broken) => Err(ClientError::NodeNeeded(node.to_owned())),
             Some(Verdict::Unknown) | None => Err(ClientError::HealthPending),
         }
     }
@@ -306,7 +260,6 @@ impl Status {
 
     /// Completes the sentence "Waiting for".
     fn waiting_for(&self, flags: &StatusFlags, target: Option<u64>) -> String {
-        let health = &self.health;
         if self.leader().is_none() {
             return "a leader".to_owned();
         }
@@ -316,43 +269,44 @@ impl Status {
                 None => "the other nodes of --host to join".to_owned(),
             };
         }
+        let Some(health) = &self.health else {
+            return "the health checks".to_owned();
+        };
         if let Some(node) = self.node_to_stop(flags)
             && self.check_stop(node).is_err()
-            && let Some(reason) = health["stop"][node]["reason"].as_str()
+            && let Some(stop) = health.stop.get(node)
         {
-            return format!("{} to be safe to stop: {reason}", node_name("node", node));
+            let node = node_name("node", node);
+            return format!("{node} to be safe to stop: {}", stop.reason);
         }
-        for name in ["available", "redundant", "recoverable"] {
-            if matches!(health["promises"][name].as_str(), Some("no" | "unknown")) {
-                let reason = text(&health["reasons"][name]);
-                return format!("the cluster to be {name}: {reason}");
+        for (title, verdict, reason) in promises(health) {
+            if !verdict.passes() {
+                return format!("the cluster to be {}: {reason}", title.to_lowercase());
             }
         }
-        match health["problems"].get(0).or(health["pending"].get(0)) {
-            Some(finding) => format!("the check {}", subject(finding)),
-            None => "the health checks".to_owned(),
+        match (health.problems.first(), health.pending.first()) {
+            (Some(problem), _) => format!("the check {}", subject(&problem.check, &problem.node)),
+            (_, Some(pending)) => format!("the check {}", subject(&pending.check, &pending.node)),
+            (None, None) => "the health checks".to_owned(),
         }
     }
 
     /// The three promises, the limits of the assessment, and the problems.
     fn assessment(&self) -> Vec<String> {
-        let health = &self.health;
-        let promises = ["Available", "Redundant", "Recoverable"].map(|title| {
-            let name = title.to_lowercase();
-            let verdict = health["promises"][&name].as_str()?;
-            Some(format!(
-                "{title}: {verdict} ({})",
-                text(&health["reasons"][&name])
-            ))
-        });
-        let mut lines: Vec<String> = promises.into_iter().flatten().collect();
-        lines.extend(items(&health["notes"]).iter().map(text));
+        let Some(health) = &self.health else {
+            return Vec::new();
+        };
+        let mut lines = Vec::from(promises(health).map(|(title, verdict, reason)| {
+            format!("{title}: {} ({})", verdict.name(), escape_line(reason))
+        }));
+        lines.extend(health.notes.iter().map(|note| escape_line(note)));
         lines.extend(loads(health));
         let mut sections = vec![lines.join("\n")];
-        sections.extend(items(&health["problems"]).iter().map(problem));
-        let pending = items(&health["pending"])
+        sections.extend(health.problems.iter().map(problem));
+        let pending = health
+            .pending
             .iter()
-            .map(|pending| format!("pending: {}", subject(pending)));
+            .map(|pending| format!("pending: {}", subject(&pending.check, &pending.node)));
         sections.push(pending.collect::<Vec<_>>().join("\n"));
         sections.retain(|section| !section.is_empty());
         sections
@@ -361,16 +315,16 @@ impl Status {
     fn render_stop(&self, node: &str) -> String {
         let is_safe = self.check_stop(node).is_ok();
         let stop = self
-            .verdicts
+            .health
             .as_ref()
-            .and_then(|verdicts| verdicts.stop.get(node));
+            .and_then(|health| health.stop.get(node));
         let reason = stop.map(|stop| format!(": {}", stop.reason));
         let reason = reason.unwrap_or_default();
         let node = node_name("Node", node);
         let mut sections = self.assessment();
         sections.push(if !is_safe {
             format!("{node} cannot be stopped now{reason}.")
-        } else if stop.is_some_and(|stop| stop.redundant == Verdict::Yes) {
+        } else if stop.is_some_and(|stop| stop.redundant == Verdict::Kept) {
             format!("{node} can be stopped or wiped now{reason}.")
         } else {
             format!("warning: {node} can be stopped, but must return with its data{reason}.")
@@ -389,13 +343,14 @@ impl Status {
         );
         sections.extend(self.space());
         sections.extend(databases(&self.databases));
-        sections.extend(self.health.get("scrub").map(crate::scrub::summary));
+        let health = self.health.as_ref();
+        sections.extend(health.map(|health| crate::scrub::summary(health.scrub.as_ref())));
         sections.extend(mounts(&self.mounts));
         if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
             sections.push("The mount that holds the lease is not connected.".to_owned());
         }
-        if self.health["archive"].is_object() {
-            sections.push(archive(&self.health["archive"], self.database.as_deref()));
+        if let Some(state) = health.and_then(|health| health.archive.as_ref()) {
+            sections.push(archive(state, self.database.as_deref()));
         }
         if self.changes["enabled"] == true {
             sections.push(changes::summary(&self.changes));
@@ -452,24 +407,42 @@ impl Status {
     }
 }
 
+/// The sections of `status` as the node has sent them, with the keys of `health` at the top level.
+fn json_output(status: &Value, members: &Value) -> Value {
+    let mut json = json!({
+        "changes": status["changes"],
+        "members": members,
+        "mounts": status["mounts"],
+        "sizes": sizes(&status["store"]),
+    });
+    for (key, value) in status["health"].as_object().into_iter().flatten() {
+        json[key] = value.clone();
+    }
+    if let Some(databases) = status.get("databases") {
+        json["databases"] = databases.clone();
+    }
+    json
+}
+
+/// The title, the verdict and the reason of each promise.
+fn promises(health: &Health) -> [(&str, Verdict, &str); 3] {
+    let verdicts = &health.promises;
+    let reasons = &health.reasons;
+    [
+        ("Available", verdicts.available, &reasons.available),
+        ("Redundant", verdicts.redundant, &reasons.redundant),
+        ("Recoverable", verdicts.recoverable, &reasons.recoverable),
+    ]
+}
+
 /// Describes each running load, and each download that precedes one.
-pub(crate) fn loads(health: &Value) -> impl Iterator<Item = String> {
-    let downloads = health["downloads"].as_array().into_iter().flatten();
-    let downloads = downloads
-        .filter_map(Value::as_str)
-        .map(|step| format!("Downloading from the archive: {step}"));
-    let loads = health["loads"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .map(|(name, load)| {
-            let left = Duration::from_secs(load["seconds_left"].as_u64().unwrap_or(0));
-            format!(
-                "Loading database {name}: {}%, {} left",
-                load["percent"],
-                HumanDuration(left)
-            )
-        });
+pub(crate) fn loads(health: &Health) -> impl Iterator<Item = String> {
+    let downloads = health.downloads.iter();
+    let downloads = downloads.map(|step| format!("Downloading from the archive: {step}"));
+    let loads = health.loads.iter().map(|(name, load)| {
+        let left = HumanDuration(Duration::from_secs(load.seconds_left));
+        format!("Loading database {name}: {}%, {left} left", load.percent)
+    });
     downloads.chain(loads)
 }
 
@@ -484,10 +457,6 @@ fn sizes(store: &Value) -> Value {
     })
 }
 
-fn items(array: &Value) -> &[Value] {
-    array.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// "node 1", but "node1" for an ID that already has the noun. The console has the same rule.
 fn node_name(noun: &str, id: &str) -> String {
     if id.to_ascii_lowercase().starts_with("node") {
@@ -498,21 +467,19 @@ fn node_name(noun: &str, id: &str) -> String {
 }
 
 /// What a failing or pending check concerns.
-fn subject(finding: &Value) -> String {
-    let check = text(&finding["check"]);
-    format!("{check} on {}", node_name("node", &text(&finding["node"])))
+fn subject(check: &str, node: &str) -> String {
+    escape_line(&format!("{check} on {}", node_name("node", node)))
 }
 
-fn problem(finding: &Value) -> String {
-    let databases = items(&finding["databases"]);
-    let [severity, cause, remedy] = ["severity", "cause", "remedy"].map(|key| text(&finding[key]));
-    let mut lines = format!(
-        "{}: {}\n  {cause}",
-        severity.to_lowercase(),
-        subject(finding)
-    );
+fn problem(problem: &Problem) -> String {
+    let databases = &problem.databases;
+    let [severity, cause, remedy] =
+        [&problem.severity, &problem.cause, &problem.remedy].map(|text| escape_line(text));
+    let subject = subject(&problem.check, &problem.node);
+    let mut lines = format!("{severity}: {subject}\n  {cause}");
     if !databases.is_empty() {
-        let names: Vec<String> = databases.iter().take(NAMES_MAX).map(text).collect();
+        let names = databases.iter().take(NAMES_MAX);
+        let names: Vec<String> = names.map(|name| escape_line(name)).collect();
         lines += &format!("\n  Databases ({}): {}", databases.len(), names.join(", "));
     }
     if databases.len() > NAMES_MAX {
@@ -578,23 +545,21 @@ fn lag(progress: &Value) -> String {
     }
 }
 
-fn archive(archive: &Value, database: Option<&str>) -> String {
+fn archive(archive: &Archive, database: Option<&str>) -> String {
     let database = database.map_or("the default database".to_owned(), |name| {
         format!("database {name}")
     });
-    let timeline = archive["timeline"]
-        .as_u64()
-        .map(|id| format!(" (timeline {id})"));
+    let timeline = archive.timeline.map(|id| format!(" (timeline {id})"));
     // Not rounded, so that both ends are valid targets for `wallaby restore --at`.
-    let window = match &archive["recovery_window"] {
-        Value::Null => "unknown".to_owned(),
-        window => format!("{} to {}", text(&window["from"]), text(&window["to"])),
+    let window = match &archive.recovery_window {
+        None => "unknown".to_owned(),
+        Some(window) => escape_line(&format!("{} to {}", window.from, window.to)),
     };
-    let age = archive["oldest_unarchived_seconds"].as_f64();
+    let age = archive.oldest_unarchived_seconds;
     let age = age.map_or_else(|| "none".to_owned(), |age| format!("{age:.1} s old"));
-    let oldest = archive["oldest_verification_seconds"].as_u64();
+    let oldest = archive.oldest_verification_seconds;
     let oldest = oldest.map(|seconds| HumanDuration(Duration::from_secs(seconds)));
-    let verified = match (archive["never_verified"].as_u64(), oldest) {
+    let verified = match (archive.never_verified, oldest) {
         (None, _) => "unknown".to_owned(),
         (_, None) => "never".to_owned(),
         (Some(0), Some(age)) => format!("{age} ago"),
@@ -603,7 +568,7 @@ fn archive(archive: &Value, database: Option<&str>) -> String {
     format!(
         "Archive: {}{}\nRecovery window of {database}: {window}\n\
          Oldest unarchived commit: {age}\nOldest verification: {verified}",
-        text(&archive["url"]),
+        escape_line(&archive.url),
         timeline.unwrap_or_default(),
     )
 }
@@ -710,10 +675,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_without_promises_is_not_healthy() {
-        let mut health = json!({"status": "ok", "stop": {}});
-        assert!(Verdicts::deserialize(&health).is_err());
-        health["promises"] = json!({"available": "yes"});
-        assert!(Verdicts::deserialize(&health).is_ok());
+    fn report_without_promises_is_rejected() {
+        let mut json = health_of_newer_node();
+        json.as_object_mut().unwrap().remove("promises");
+        let error = serde_json::from_value::<Health>(json).unwrap_err();
+        assert_eq!(error.to_string(), "missing field `promises`");
+    }
+
+    #[test]
+    fn unknown_verdict_is_not_healthy() {
+        let health: Health = serde_json::from_value(health_of_newer_node()).unwrap();
+        assert!(matches!(health.status, HealthStatus::Critical));
+        assert_eq!(health.verdict, Verdict::Unknown);
+    }
+
+    /// Has a field, a status and a verdict that this release does not know.
+    fn health_of_newer_node() -> Value {
+        json!({
+            "uptime_seconds": 1.5,
+            "status": "degraded",
+            "verdict": "mostly",
+            "promises": { "available": "yes", "redundant": "none", "recoverable": "no" },
+            "reasons": { "available": "", "redundant": "", "recoverable": "" },
+            "stop": {},
+            "problems": [],
+            "pending": [],
+            "notes": [],
+            "loads": {},
+            "downloads": [],
+            "backup_flags": [],
+        })
     }
 }

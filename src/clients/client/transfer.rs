@@ -35,7 +35,8 @@ pub(crate) fn with_load_progress<T>(
         thread::spawn(move || {
             // A user who may not read the status sees no progress.
             while !bar.is_finished()
-                && let Ok(health) = cluster.json("/status?key=health")
+                && let Ok(json) = cluster.json("/status?key=health")
+                && let Ok(health) = cluster.decode(&json)
             {
                 bar.set_message(status::loads(&health).collect::<Vec<_>>().join("\n"));
                 thread::sleep(POLL_INTERVAL);

@@ -10,6 +10,8 @@
 //!
 //! | Module | Response |
 //! |---|---|
+//! | [`health`] | `health` in `GET /status` |
 //! | [`scrub`] | `POST /scrub` |
 
+pub mod health;
 pub mod scrub;

@@ -4,6 +4,8 @@ use std::ops::{Index, IndexMut};
 
 use serde::{Deserialize, Serialize};
 
+pub use wallaby_api::health::Verdict;
+
 /// A statement about every database of the cluster, and about the catalog.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Promise {
@@ -27,39 +29,6 @@ impl Promise {
             Self::Redundant => "redundant",
             Self::Recoverable => "recoverable",
         }
-    }
-}
-
-/// Whether a promise holds, from best to worst.
-#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Verdict {
-    /// Recent evidence supports the promise.
-    Kept,
-    /// The cluster is configured without redundancy.
-    NotIntended,
-    /// Evidence is missing.
-    #[default]
-    Unknown,
-    /// Evidence contradicts the promise.
-    Broken,
-}
-
-impl Verdict {
-    /// The name in `/status`.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Kept => "yes",
-            Self::NotIntended => "none",
-            Self::Unknown => "unknown",
-            Self::Broken => "no",
-        }
-    }
-
-    /// Whether the verdict allows exit status 0.
-    #[must_use]
-    pub fn passes(self) -> bool {
-        self < Self::Unknown
     }
 }
 

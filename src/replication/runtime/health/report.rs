@@ -12,6 +12,8 @@ use crate::requests::active_requests::SlowWrite;
 use crate::status::mounts::MountsStatus;
 use wallaby_transport::GroupId;
 
+pub use wallaby_api::health::LoadProgress;
+
 /// How a node was started with respect to `--archive` or `--auto-backup`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum BackupSetting {
@@ -142,15 +144,6 @@ impl ScrubAges {
             never: self.never.saturating_add(other.never),
         }
     }
-}
-
-/// How far the leader has replicated a file.
-#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub struct LoadProgress {
-    /// The part of the pages that is committed.
-    pub percent: u64,
-    /// The time that the other pages take at the same rate.
-    pub seconds_left: u64,
 }
 
 /// The state of a named database's replica, as text so that any release can show it.

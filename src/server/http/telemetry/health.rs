@@ -15,6 +15,10 @@ use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
+use wallaby_api::health::{
+    Archive, Health, HealthStatus, PendingCheck, PerPromise, Problem, RecoveryWindow, Scrubs,
+    StopVerdict,
+};
 use wallaby_host::DatabaseRecord;
 use wallaby_runtime::health::checks::Severity;
 use wallaby_runtime::health::outcomes::RequestClass;
@@ -92,65 +96,77 @@ pub(crate) fn replicas(health: &ClusterHealth, record: &DatabaseRecord) -> Value
 }
 
 /// The `health` section of `/status`.
-pub(crate) fn section(health: &ClusterHealth) -> Value {
-    let problems = health.findings.iter().map(|finding| {
-        json!({
-            "check": finding.check,
-            "node": finding.node,
-            "databases": finding.databases,
-            "severity": finding.problem.severity.name(),
-            "cause": finding.problem.cause,
-            "remedy": finding.problem.remedy,
-        })
+pub(crate) fn section(health: &ClusterHealth) -> Health {
+    let problems = health.findings.iter().map(|finding| Problem {
+        check: finding.check.name().to_owned(),
+        node: finding.node.clone(),
+        databases: finding.databases.clone(),
+        severity: finding.problem.severity.name().to_owned(),
+        cause: finding.problem.cause.clone(),
+        remedy: finding.problem.remedy.clone(),
     });
-    let pending = health
-        .pending
-        .iter()
-        .map(|pending| json!({ "check": pending.check, "node": pending.node }));
-    let passing = if health.is_healthy() { "ok" } else { "pending" };
-    let promises = Promise::ALL.map(|promise| (promise.name(), &health.promises[promise]));
-    let verdicts = promises.map(|(name, judgement)| (name, judgement.verdict.name()));
-    let reasons = promises.map(|(name, judgement)| (name, judgement.reason.as_str()));
+    let pending = health.pending.iter().map(|pending| PendingCheck {
+        check: pending.check.name().to_owned(),
+        node: pending.node.clone(),
+    });
     let stop = health.stop.iter().map(|(node, judgement)| {
-        let answer = json!({
-            "safe": judgement.verdict.passes(),
-            "can_wipe": judgement.verdict == Verdict::Kept,
-            "redundant": judgement.verdict.name(),
-            "reason": judgement.reason,
-        });
-        (node, answer)
+        let verdict = StopVerdict {
+            safe: judgement.verdict.passes(),
+            can_wipe: judgement.verdict == Verdict::Kept,
+            redundant: judgement.verdict,
+            reason: judgement.reason.clone(),
+        };
+        (node.clone(), verdict)
     });
-    json!({
-        "scrub": health.scrubs.map(|ages| json!({
-            "oldest_seconds": ages.oldest.map(|age| age.as_secs()),
-            "never_scrubbed": ages.never,
-        })),
-        "promises": Value::from_iter(verdicts),
-        "reasons": Value::from_iter(reasons),
-        "stop": stop.collect::<Value>(),
-        "loads": health.loads,
-        "downloads": health.downloads,
-        "notes": health.notes,
-        "verdict": health.verdict().name(),
-        "status": health.severity().map_or(passing, Severity::name),
-        "pending": pending.collect::<Vec<_>>(),
-        "problems": problems.collect::<Vec<_>>(),
-        "archive": health.archive.as_ref().map(|summary| archive(summary, health.verifications)),
-        "backup_flags": health.backup_arguments,
-    })
+    Health {
+        status: match health.severity() {
+            None if health.is_healthy() => HealthStatus::Ok,
+            None => HealthStatus::Pending,
+            Some(Severity::Warning) => HealthStatus::Warning,
+            Some(Severity::Critical) => HealthStatus::Critical,
+        },
+        verdict: health.verdict(),
+        promises: per_promise(|promise| health.promises[promise].verdict),
+        reasons: per_promise(|promise| health.promises[promise].reason.clone()),
+        stop: stop.collect(),
+        problems: problems.collect(),
+        pending: pending.collect(),
+        notes: health.notes.clone(),
+        loads: health.loads.clone(),
+        downloads: health.downloads.clone(),
+        scrub: health.scrubs.map(|ages| Scrubs {
+            oldest_seconds: ages.oldest.map(|age| age.as_secs()),
+            never_scrubbed: ages.never,
+        }),
+        archive: health
+            .archive
+            .as_ref()
+            .map(|summary| archive(summary, health.verifications)),
+        backup_flags: health.backup_arguments.clone(),
+    }
 }
 
-fn archive(archive: &ArchiveSummary, verified: Option<VerificationAges>) -> Value {
+fn per_promise<T>(value: impl Fn(Promise) -> T) -> PerPromise<T> {
+    PerPromise {
+        available: value(Promise::Available),
+        redundant: value(Promise::Redundant),
+        recoverable: value(Promise::Recoverable),
+    }
+}
+
+fn archive(archive: &ArchiveSummary, verified: Option<VerificationAges>) -> Archive {
     let time = |micros| timestamp(UNIX_EPOCH + Duration::from_micros(micros));
-    let window = archive.recovery_window_us;
-    json!({
-        "url": archive.url,
-        "timeline": archive.timeline,
-        "recovery_window": window.map(|(from, to)| json!({ "from": time(from), "to": time(to) })),
-        "oldest_verification_seconds": verified.and_then(|ages| Some(ages.oldest?.as_secs())),
-        "never_verified": verified.map(|ages| ages.never),
-        "oldest_unarchived_seconds": archive.unarchived_ms.map(|ms| ms as f64 / 1e3),
-    })
+    Archive {
+        url: archive.url.clone(),
+        timeline: archive.timeline,
+        recovery_window: archive.recovery_window_us.map(|(from, to)| RecoveryWindow {
+            from: time(from),
+            to: time(to),
+        }),
+        oldest_verification_seconds: verified.and_then(|ages| Some(ages.oldest?.as_secs())),
+        never_verified: verified.map(|ages| ages.never),
+        oldest_unarchived_seconds: archive.unarchived_ms.map(|ms| ms as f64 / 1e3),
+    }
 }
 
 /// Adds the health metrics.
