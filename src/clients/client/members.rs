@@ -6,9 +6,10 @@ use ureq::http::Method;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
+use crate::escape::escape_line;
 use crate::output::{note, report};
 use crate::prompt::confirm;
-use crate::status::{self, members, text};
+use crate::status::{self, Member, text};
 use crate::switch::switch;
 
 /// The flags of `wallaby members`.
@@ -52,9 +53,10 @@ pub enum MembersAction {
 /// unchanged unless the message says otherwise.
 pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    let members = members(&cluster)?;
+    let (_, json) = status::fetch_members(&cluster)?;
+    let members: Vec<Member> = cluster.decode(&json)?;
     let Some(action) = flags.action else {
-        report(status::overview(&members), &json!(members));
+        report(status::overview(&members), &json);
         return Ok(());
     };
     if action == MembersAction::Add {
@@ -68,10 +70,13 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     let Some(name) = &flags.node else {
         return Err(UsageError::MissingNode.into());
     };
-    let is_member = members.iter().any(|member| member["id"] == name.as_str());
+    let is_member = members.iter().any(|member| member.id == *name);
     let is_known = is_member || (action == MembersAction::Remove && has_departed(&cluster, name)?);
     if !is_known {
-        let members = members.iter().map(|member| text(&member["id"])).collect();
+        let members = members
+            .iter()
+            .map(|member| escape_line(&member.id))
+            .collect();
         let name = name.clone();
         return Err(UsageError::UnknownMember { name, members }.into());
     }
@@ -139,8 +144,8 @@ fn remove(cluster: &Cluster, name: &str, force: bool) -> Result<(), ClientError>
 }
 
 /// Explains how to add a node. A node joins by starting with `--join`, so no request is needed.
-fn print_join_instructions(members: &[Value], backup_flags: &Value) {
-    let addresses = members.iter().map(|member| text(&member["addr"]));
+fn print_join_instructions(members: &[Member], backup_flags: &Value) {
+    let addresses = members.iter().map(|member| escape_line(&member.addr));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
     let mut arguments = vec![addresses.join(",")];
     let backup_flags = backup_flags.as_array().into_iter().flatten();

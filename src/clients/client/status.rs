@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytesize::ByteSize;
 use indicatif::HumanDuration;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
 use wallaby_api::health::{Archive, Health, HealthStatus, Problem, Verdict};
+use wallaby_api::members::MemberDetails;
 
 use crate::changes;
 use crate::cluster::Cluster;
@@ -128,11 +130,28 @@ impl Progress {
     }
 }
 
+/// A member in `/nodes`. The server writes rqlite's fields by hand, to match Go's encoding.
+#[derive(Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: String,
+    /// The Raft address. Both addresses are absent until they are known.
+    #[serde(default)]
+    pub(crate) addr: String,
+    #[serde(default)]
+    api_addr: String,
+    version: String,
+    voter: bool,
+    reachable: bool,
+    leader: bool,
+    #[serde(rename = "wallaby")]
+    details: MemberDetails,
+}
+
 /// The members of a cluster and its health, as one node reports them.
 pub(crate) struct Status {
     /// The named database that the members, sizes, mounts and recovery window belong to.
     database: Option<String>,
-    members: Vec<Value>,
+    members: Vec<Member>,
     /// What the node has concluded, or `None` if the credentials do not allow seeing that. The
     /// client prints it, and judges nothing itself.
     health: Option<Health>,
@@ -149,7 +168,7 @@ impl Status {
     /// leader takes about as long as the election of its successor.
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Self, ClientError> {
         let status = Self::fetch_once(cluster)?;
-        let is_reachable = |member: &Value| member["reachable"] == true;
+        let is_reachable = |member: &Member| member.reachable;
         let available = status
             .health
             .as_ref()
@@ -170,14 +189,14 @@ impl Status {
             return Err(ClientError::UnexpectedResponse(cluster.node()));
         }
         Ok(Self {
-            json: json_output(&status, &json!(members)),
             database,
-            members,
+            members: cluster.decode(&members)?,
             health: cluster.decode(&status["health"])?,
             changes: status["changes"].clone(),
             mounts: status["mounts"].clone(),
             databases: status["databases"].clone(),
             sizes: sizes(&status["store"]),
+            json: json_output(&status, &members),
         })
     }
 
@@ -227,7 +246,7 @@ impl Status {
     fn check_stop(&self, node: &str) -> Result<(), ClientError> {
         let health = self.health()?;
         // Without a leader, the node that responds may not know the members.
-        if self.leader().is_some() && !self.members.iter().any(|member| member["id"] == node) {
+        if self.leader().is_some() && !self.members.iter().any(|member| member.id == node) {
             return Err(ClientError::UnknownMember(node.to_owned()));
         }
         match health.stop.get(node).map(|stop| stop.redundant) {
@@ -237,25 +256,25 @@ impl Status {
         }
     }
 
-    fn leader(&self) -> Option<&Value> {
-        self.members.iter().find(|member| member["leader"] == true)
+    fn leader(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.leader)
     }
 
     /// Whether the cluster has too few voters to lose one, although the user has named more nodes.
     fn lacks_voters(&self, hosts: usize) -> bool {
-        let voters = self.members.iter().filter(|member| member["voter"] == true);
+        let voters = self.members.iter().filter(|member| member.voter);
         voters.count() < hosts.min(3)
     }
 
     fn has_caught_up(&self, target: &mut Option<u64>) -> bool {
-        *target = target.or_else(|| self.leader().and_then(index));
+        *target = target.or_else(|| self.leader()?.details.data_index);
         target.is_some() && self.lagging(*target).is_none()
     }
 
     /// A member that is not known to have reached the index `target`.
-    fn lagging(&self, target: Option<u64>) -> Option<&Value> {
+    fn lagging(&self, target: Option<u64>) -> Option<&Member> {
         let mut members = self.members.iter();
-        members.find(|member| member["reachable"] != true || index(member) < target)
+        members.find(|member| !member.reachable || member.details.data_index < target)
     }
 
     /// Completes the sentence "Waiting for".
@@ -265,7 +284,7 @@ impl Status {
         }
         if self.outcome(flags).is_ok() {
             return match self.lagging(target) {
-                Some(member) => format!("{} to catch up", node_name("node", &text(&member["id"]))),
+                Some(member) => format!("{} to catch up", node_name("node", &member.id)),
                 None => "the other nodes of --host to join".to_owned(),
             };
         }
@@ -364,15 +383,15 @@ impl Status {
     }
 
     /// The rate and the time left of the snapshot that a member is receiving.
-    fn transfer(&self, member: &Value) -> Option<String> {
-        let transfer = &member["wallaby"]["catch_up"];
-        let rate = transfer["bytes_per_second"].as_u64()?;
-        let percent_left = 100_u64.saturating_sub(transfer["percent"].as_u64()?);
+    fn transfer(&self, member: &Member) -> Option<String> {
+        let transfer = member.details.catch_up?;
+        let rate = transfer.bytes_per_second;
+        let percent_left = 100_u64.saturating_sub(transfer.percent.into());
         let bytes = self.sizes["database_bytes"]
             .as_u64()
             .filter(|bytes| *bytes > 0)?;
         let left = Duration::from_secs((bytes / 100 * percent_left).checked_div(rate)?);
-        let node = node_name("node", &text(&member["id"]));
+        let node = node_name("node", &escape_line(&member.id));
         Some(format!(
             "Snapshot for {node}: {}/s, up to {} left",
             ByteSize(rate),
@@ -390,13 +409,10 @@ impl Status {
             let node = node_name("node", &text(&self.sizes["node"]));
             lines += &format!("\nData directory of {node}: {all}; WAL: {wal}; Raft log: {log}");
         }
-        let reachable = self
-            .members
-            .iter()
-            .filter(|member| member["reachable"] == true);
+        let reachable = self.members.iter().filter(|member| member.reachable);
         let free = reachable.filter_map(|member| {
-            let free = size(&member["wallaby"]["free_bytes"])?;
-            let node = node_name("node", &text(&member["id"]));
+            let free = ByteSize(member.details.free_bytes?);
+            let node = node_name("node", &escape_line(&member.id));
             Some(format!("{free} on {node}"))
         });
         let free: Vec<_> = free.collect();
@@ -533,13 +549,20 @@ fn mounts(mounts: &Value) -> Option<String> {
         let lock = (mount["write_lock"] == true).then(|| "held".to_owned());
         let state = state.replace('_', " ");
         let lock = lock.unwrap_or_default();
-        [name, address, state, lag(mount), lock, lease]
+        [
+            name,
+            address,
+            state,
+            lag(mount["lag_entries"].as_u64().unwrap_or(0)),
+            lock,
+            lease,
+        ]
     });
     Some(table(&headers, rows))
 }
 
-fn lag(progress: &Value) -> String {
-    match progress["lag_entries"].as_u64().unwrap_or(0) {
+fn lag(entries: u64) -> String {
+    match entries {
         1 => "1 entry".to_owned(),
         entries => format!("{entries} entries"),
     }
@@ -573,47 +596,40 @@ fn archive(archive: &Archive, database: Option<&str>) -> String {
     )
 }
 
-/// Fetches all members from `/nodes`, including non-voters.
-pub(crate) fn members(cluster: &Cluster) -> Result<Vec<Value>, ClientError> {
-    fetch_members(cluster).map(|(_, members)| members)
-}
-
-/// Also returns the named database that the members belong to.
-fn fetch_members(cluster: &Cluster) -> Result<(Option<String>, Vec<Value>), ClientError> {
+/// Fetches the array of all [`Member`]s from `/nodes`, including non-voters. Also returns the named
+/// database that they belong to.
+pub(crate) fn fetch_members(cluster: &Cluster) -> Result<(Option<String>, Value), ClientError> {
     let (database, mut nodes) = cluster.probe_members(PROBE_TIMEOUT)?;
-    match nodes.get_mut("nodes").map(Value::take) {
-        Some(Value::Array(members)) => Ok((database, members)),
-        _ => Err(ClientError::UnexpectedResponse(cluster.node())),
+    match nodes.get_mut("nodes") {
+        Some(members) => Ok((database, members.take())),
+        None => Err(ClientError::UnexpectedResponse(cluster.node())),
     }
 }
 
 /// Formats the members as a table.
-pub(crate) fn overview(members: &[Value]) -> String {
+pub(crate) fn overview(members: &[Member]) -> String {
     let headers = [
         "NODE", "ROLE", "ADDRESS", "VERSION", "RTT", "BEHIND", "DATABASE",
     ];
-    let leader = members.iter().find(|member| member["leader"] == true);
+    let leader = members.iter().find(|member| member.leader);
     let rows = members.iter().map(|member| {
-        let details = &member["wallaby"];
-        let is_reachable = member["reachable"] == true;
-        let round_trip = details["round_trip_seconds"].as_f64();
-        let behind = match &details["catch_up"]["percent"] {
-            Value::Null if !is_reachable => "unreachable".to_owned(),
-            Value::Null => lag(details),
-            percent => format!("receiving snapshot, {percent}%"),
+        let details = &member.details;
+        let round_trip = details.round_trip_seconds;
+        let behind = match details.catch_up {
+            None if !member.reachable => "unreachable".to_owned(),
+            None => lag(details.lag_entries.unwrap_or(0)),
+            Some(transfer) => format!("receiving snapshot, {}%", transfer.percent),
         };
         let database = match leader {
-            _ if !is_reachable => "",
-            Some(leader) if is_equal(leader, member) => "equal",
-            Some(leader) if differs(leader, member) => "DIFFERENT",
-            Some(_) => "catching up",
+            _ if !member.reachable => "",
+            Some(leader) => compare_databases(&leader.details, details),
             None => "unknown",
         };
         [
-            text(&member["id"]),
-            text(&details["role"]),
-            text(&member["api_addr"]),
-            text(&member["version"]),
+            escape_line(&member.id),
+            escape_line(&details.role),
+            escape_line(&member.api_addr),
+            escape_line(&member.version),
             round_trip.map_or_else(String::new, |seconds| format!("{:.1} ms", seconds * 1e3)),
             behind,
             database.to_owned(),
@@ -622,28 +638,15 @@ pub(crate) fn overview(members: &[Value]) -> String {
     table(&headers, rows)
 }
 
-/// Whether both nodes have the same data index and the same database hash.
-fn is_equal(leader: &Value, member: &Value) -> bool {
-    has_same_index(leader, member) && hash(leader) == hash(member)
-}
-
-/// Whether both nodes have the same data index but different hashes, which means divergence.
-fn differs(leader: &Value, member: &Value) -> bool {
-    has_same_index(leader, member) && hash(leader) != hash(member)
-}
-
-fn has_same_index(leader: &Value, member: &Value) -> bool {
-    let is_reachable = member["reachable"] == true;
-    is_reachable && index(leader).is_some() && index(leader) == index(member)
-}
-
-/// The index of the last log entry that changed the member's database.
-fn index(member: &Value) -> Option<u64> {
-    member["wallaby"]["data_index"].as_u64()
-}
-
-fn hash(member: &Value) -> &Value {
-    &member["wallaby"]["database_hash"]
+/// Hashes can be compared only at the same data index, where a difference means divergence.
+fn compare_databases(leader: &MemberDetails, member: &MemberDetails) -> &'static str {
+    if leader.data_index.is_none() || leader.data_index != member.data_index {
+        "catching up"
+    } else if leader.database_hash == member.database_hash {
+        "equal"
+    } else {
+        "DIFFERENT"
+    }
 }
 
 /// Formats a string without quotes, null as the empty string, and any other value as JSON. A

@@ -9,10 +9,10 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use serde::{Deserialize, Serialize};
-
 use crate::status::counters::Count;
 use wallaby_sql::ReadersLoad;
+
+pub use wallaby_api::members::CatchUp;
 
 /// A member's role in the cluster.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -75,15 +75,6 @@ pub struct MemberStatus {
     pub progress: Option<Progress>,
     /// The progress of a snapshot that the member reports to be receiving.
     pub catch_up: Option<CatchUp>,
-}
-
-/// The progress of a node that is receiving a snapshot.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct CatchUp {
-    /// The completed share of the transfer, from 0 to 100.
-    pub percent: u8,
-    /// The current transfer rate.
-    pub bytes_per_second: u64,
 }
 
 /// The state of corruption detection and repair on a node.

@@ -11,7 +11,9 @@
 //! | Module | Response |
 //! |---|---|
 //! | [`health`] | `health` in `GET /status` |
+//! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`scrub`] | `POST /scrub` |
 
 pub mod health;
+pub mod members;
 pub mod scrub;

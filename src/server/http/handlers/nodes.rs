@@ -8,30 +8,15 @@
 //! | `voter`, `reachable`, `leader` | always | |
 //! | `time`, `time_s` | reachable | duration of the probe, in seconds and in Go's format |
 //! | `error` | unreachable | why the probe failed |
-//! | `wallaby` | always | fields that rqlite does not have; see below |
-//!
-//! For an unreachable member, `wallaby` holds the values from the last contact, or only `role` if
-//! there has been no contact:
-//!
-//! | Field | Meaning |
-//! |---|---|
-//! | `catch_up` | while receiving a snapshot: `percent`, and `bytes_per_second` of pages |
-//! | `role` | `leader`, `voter`, `replica`, `joining` (a future voter catching up), `removed` |
-//! | `applied_index` | the last log entry that the member has applied |
-//! | `lag_entries` | committed entries that the member has not applied |
-//! | `lag_bytes` | the size of those entries that are still in the responding node's log |
-//! | `data_index` | the last entry that changed the member's database |
-//! | `database_hash` | the hash at `data_index`; equal on all nodes at the same index |
-//! | `low_disk_space` | true if the member's disk is almost full; otherwise omitted |
-//! | `last_contact` | the time of the last contact; omitted for the responding node |
-//! | `unreachable_since` | when the member stopped responding; omitted if it is reachable |
+//! | `wallaby` | always | fields that rqlite does not have: [`MemberDetails`] |
 //!
 //! The response is an object keyed by id or, with `ver=2`, `{"nodes":[...]}` sorted by id.
 //! Non-voters are included only with `nonvoters`.
 
 use http::{Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use wallaby_api::members::MemberDetails;
 use wallaby_runtime::status::{MemberRole, MemberStatus};
 
 use crate::encoding::{date, duration, json};
@@ -141,40 +126,30 @@ fn write_member(out: &mut Vec<u8>, member: &MemberStatus, scheme: &str) {
 
 fn write_extensions(out: &mut Vec<u8>, member: &MemberStatus) {
     out.extend_from_slice(b",\"wallaby\":");
-    json::tree(out, &report(member));
+    json::tree(out, &json!(details(member)));
 }
 
 /// The role and replication progress of a member, for `/nodes` and `/status`.
-pub(crate) fn report(member: &MemberStatus) -> Value {
-    let mut report = json!({ "role": member.role.name() });
-    if let Some(round_trip) = member.round_trip {
-        report["round_trip_seconds"] = json!(round_trip.as_secs_f64());
-    }
-    if let Some(catch_up) = member.catch_up {
-        report["catch_up"] = json!({
-            "bytes_per_second": catch_up.bytes_per_second,
-            "percent": catch_up.percent,
-        });
-    }
-    let Some(progress) = &member.progress else {
-        return report;
+pub(crate) fn details(member: &MemberStatus) -> MemberDetails {
+    let details = MemberDetails {
+        role: member.role.name().to_owned(),
+        round_trip_seconds: member.round_trip.map(|time| time.as_secs_f64()),
+        catch_up: member.catch_up,
+        ..MemberDetails::default()
     };
-    report["applied_index"] = json!(progress.applied_index);
-    report["lag_entries"] = json!(progress.lag_entries);
-    report["lag_bytes"] = json!(progress.lag_bytes);
-    report["data_index"] = json!(progress.data_index);
-    report["database_hash"] = json!(progress.database_hash);
-    if let Some(bytes) = progress.free_bytes {
-        report["free_bytes"] = json!(bytes);
+    let Some(progress) = &member.progress else {
+        return details;
+    };
+    MemberDetails {
+        applied_index: Some(progress.applied_index),
+        lag_entries: Some(progress.lag_entries),
+        lag_bytes: Some(progress.lag_bytes),
+        data_index: Some(progress.data_index),
+        database_hash: Some(progress.database_hash.clone()),
+        free_bytes: progress.free_bytes,
+        low_disk_space: progress.is_low_on_disk,
+        last_contact: progress.last_contact.map(date::timestamp),
+        unreachable_since: progress.unreachable_since.map(date::timestamp),
+        ..details
     }
-    if progress.is_low_on_disk {
-        report["low_disk_space"] = json!(true);
-    }
-    if let Some(at) = progress.last_contact {
-        report["last_contact"] = json!(date::timestamp(at));
-    }
-    if let Some(since) = progress.unreachable_since {
-        report["unreachable_since"] = json!(date::timestamp(since));
-    }
-    report
 }

@@ -321,7 +321,7 @@ fn raft(status: &NodeStatus) -> Value {
 
 /// The last known state of a member. The member is not contacted.
 fn member(member: &MemberStatus) -> Value {
-    let mut report = nodes::report(member);
+    let mut report = json!(nodes::details(member));
     report["id"] = json!(member.name);
     report
 }
