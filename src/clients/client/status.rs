@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use ureq::http::StatusCode;
 use wallaby_api::health::{Archive, Health, HealthStatus, Problem, Verdict};
 use wallaby_api::members::MemberDetails;
+use wallaby_api::mounts::Mounts;
 
 use crate::changes;
 use crate::cluster::Cluster;
@@ -156,7 +157,7 @@ pub(crate) struct Status {
     /// client prints it, and judges nothing itself.
     health: Option<Health>,
     changes: Value,
-    mounts: Value,
+    mounts: Option<Mounts>,
     databases: Value,
     sizes: Value,
     /// The output of `--json`.
@@ -193,7 +194,7 @@ impl Status {
             members: cluster.decode(&members)?,
             health: cluster.decode(&status["health"])?,
             changes: status["changes"].clone(),
-            mounts: status["mounts"].clone(),
+            mounts: cluster.decode(&status["mounts"])?,
             databases: status["databases"].clone(),
             sizes: sizes(&status["store"]),
             json: json_output(&status, &members),
@@ -364,10 +365,7 @@ impl Status {
         sections.extend(databases(&self.databases));
         let health = self.health.as_ref();
         sections.extend(health.map(|health| crate::scrub::summary(health.scrub.as_ref())));
-        sections.extend(mounts(&self.mounts));
-        if self.mounts["lease"]["held"] == true && self.mounts["lease"]["holder"].is_null() {
-            sections.push("The mount that holds the lease is not connected.".to_owned());
-        }
+        sections.extend(self.mounts.iter().flat_map(mounts));
         if let Some(state) = health.and_then(|health| health.archive.as_ref()) {
             sections.push(archive(state, self.database.as_deref()));
         }
@@ -537,28 +535,28 @@ fn databases(summary: &Value) -> Option<String> {
     Some(format!("{counts}\n{nodes}"))
 }
 
-/// Formats the connected mounts as a table, if there are any.
-fn mounts(mounts: &Value) -> Option<String> {
+/// A table of the connected mounts if there are any, and a note if the lease's holder is not one.
+fn mounts(mounts: &Mounts) -> Vec<String> {
     let headers = ["MOUNT", "ADDRESS", "STATE", "BEHIND", "WRITE LOCK", "LEASE"];
-    let connected = mounts["connected"]
-        .as_array()
-        .filter(|mounts| !mounts.is_empty())?;
-    let rows = connected.iter().map(|mount| {
-        let [name, address, state, lease] =
-            ["name", "address", "state", "lease"].map(|key| text(&mount[key]));
-        let lock = (mount["write_lock"] == true).then(|| "held".to_owned());
-        let state = state.replace('_', " ");
-        let lock = lock.unwrap_or_default();
+    let rows = mounts.connected.iter().map(|mount| {
+        let address = mount.address.map(|address| address.to_string());
         [
-            name,
-            address,
-            state,
-            lag(mount["lag_entries"].as_u64().unwrap_or(0)),
-            lock,
-            lease,
+            escape_line(&mount.name),
+            address.unwrap_or_default(),
+            escape_line(&mount.state).replace('_', " "),
+            lag(mount.lag_entries),
+            if mount.write_lock { "held" } else { "" }.to_owned(),
+            escape_line(mount.lease.as_deref().unwrap_or_default()),
         ]
     });
-    Some(table(&headers, rows))
+    let mut sections = Vec::new();
+    if !mounts.connected.is_empty() {
+        sections.push(table(&headers, rows));
+    }
+    if mounts.lease.held && mounts.lease.holder.is_none() {
+        sections.push("The mount that holds the lease is not connected.".to_owned());
+    }
+    sections
 }
 
 fn lag(entries: u64) -> String {

@@ -12,8 +12,10 @@
 //! |---|---|
 //! | [`health`] | `health` in `GET /status` |
 //! | [`members`] | `wallaby` in `GET /nodes` |
+//! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`scrub`] | `POST /scrub` |
 
 pub mod health;
 pub mod members;
+pub mod mounts;
 pub mod scrub;

@@ -3,43 +3,43 @@
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
 
+use wallaby_api::mounts::{Lease, Mount, Mounts, Rejection};
 use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
 
 /// The `mounts` section of `/status`.
-pub(crate) fn section(status: &MountsStatus) -> Value {
+pub(crate) fn section(status: &MountsStatus) -> Mounts {
     let holder = status.mounts.iter().find(|mount| mount.has_lease);
-    json!({
-        "connected": status.mounts.iter().map(mount).collect::<Vec<_>>(),
-        "lease": {
-            "epoch": status.lease_epoch,
-            "held": status.is_leased,
-            "holder": holder.map(|mount| &mount.name),
+    Mounts {
+        connected: status.mounts.iter().map(mount).collect(),
+        lease: Lease {
+            epoch: status.lease_epoch,
+            held: status.is_leased,
+            holder: holder.map(|mount| mount.name.clone()),
         },
-    })
+    }
 }
 
-fn mount(mount: &MountStatus) -> Value {
+fn mount(mount: &MountStatus) -> Mount {
     let lease = if mount.has_lease {
         Some("holder")
     } else {
         mount.wants_lease.then_some("waiting")
     };
-    let rejection = mount.rejection.as_ref();
-    let rejection =
-        rejection.map(|(reason, age)| json!({ "reason": reason, "age_seconds": age.as_secs() }));
-    json!({
-        "name": mount.name,
-        "address": mount.address,
-        "state": mount.state.name(),
-        "state_seconds": mount.state_age.as_secs(),
-        "applied_index": mount.applied_index,
-        "lag_entries": mount.lag_entries,
-        "write_lock": mount.has_write_lock,
-        "lease": lease,
-        "rejection": rejection,
-    })
+    Mount {
+        name: mount.name.clone(),
+        address: mount.address,
+        state: mount.state.name().to_owned(),
+        state_seconds: mount.state_age.as_secs(),
+        applied_index: mount.applied_index,
+        lag_entries: mount.lag_entries,
+        write_lock: mount.has_write_lock,
+        lease: lease.map(str::to_owned),
+        rejection: mount.rejection.as_ref().map(|(reason, age)| Rejection {
+            reason: reason.clone(),
+            age_seconds: age.as_secs(),
+        }),
+    }
 }
 
 /// Adds the metrics. Clients choose the names of mounts, so only the lease holder's is a label.

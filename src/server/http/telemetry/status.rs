@@ -88,7 +88,7 @@ pub(crate) async fn handle(
         if shows_health && let Some(summary) = server.host.databases().summary(&health) {
             tree["databases"] = json!(summary);
             for (name, status) in &health.named_mounts {
-                tree["databases"]["mounts"][name.as_str()] = mounts::section(status);
+                tree["databases"]["mounts"][name.as_str()] = json!(mounts::section(status));
             }
         }
     }
