@@ -4,12 +4,12 @@ mod event;
 mod feed;
 
 use serde_json::{Value, json};
+use wallaby_api::changes::Changes;
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::output::{print_line, report};
-use crate::status::text;
 use crate::switch::switch;
 
 /// The flags of `wallaby changes`.
@@ -56,17 +56,18 @@ pub enum ChangesAction {
 /// failed.
 pub fn run(flags: &ChangesFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    let status = match flags.action {
+    let json = match flags.action {
         None => return feed::print(&cluster, flags),
         Some(ChangesAction::Enable) => cluster.post_idempotent("/db/changes/enable", &json!({})),
         Some(ChangesAction::Disable) => cluster.post_idempotent("/db/changes/disable", &json!({})),
         Some(ChangesAction::Status) => fetch_status(&cluster),
     }?;
-    if !status["enabled"].is_boolean() {
+    if json.as_object().is_none_or(serde_json::Map::is_empty) {
         return Err(ClientError::NoChangeCapture(cluster.node()));
     }
-    report(summary(&status), &status);
-    if flags.action == Some(ChangesAction::Status) && status["enabled"] == true {
+    let status: Changes = cluster.decode(&json)?;
+    report(summary(&status), &json);
+    if flags.action == Some(ChangesAction::Status) && status.enabled {
         print_line(details(&status, &cluster.node()));
     }
     Ok(())
@@ -78,22 +79,21 @@ fn fetch_status(cluster: &Cluster) -> Result<Value, ClientError> {
 }
 
 /// Says whether capture is on, and how far back the node's changes reach.
-pub(crate) fn summary(status: &Value) -> String {
-    let Some(index) = status["enabled_index"].as_u64() else {
+pub(crate) fn summary(status: &Changes) -> String {
+    let Some(index) = status.enabled_index else {
         return "Change data capture: off".to_owned();
     };
-    let oldest = status["oldest_change_time"].as_str();
+    let oldest = status.oldest_change_time.as_ref();
     let oldest = oldest.map(|time| format!("\nOldest available change: {time}"));
     let oldest = oldest.unwrap_or_default();
     format!("Change data capture: on since index {index}{oldest}")
 }
 
 /// The retention of a node, and its bounds.
-fn retention(status: &Value) -> String {
-    let number = |key: &str| status[key].as_u64().unwrap_or_default();
-    let entries = number("backlog_entries_max");
-    let Some(seconds) = status["retention_seconds"].as_u64() else {
-        let mib = number("retention_bytes") >> 20;
+fn retention(status: &Changes) -> String {
+    let entries = status.backlog_entries_max;
+    let Some(seconds) = status.retention_seconds else {
+        let mib = status.retention_bytes.unwrap_or_default() >> 20;
         return format!("{mib} MiB, up to {entries} entries");
     };
     let age = match (seconds % 3600, seconds % 60) {
@@ -101,26 +101,25 @@ fn retention(status: &Value) -> String {
         (_, 0) => format!("{}m", seconds / 60),
         _ => format!("{seconds}s"),
     };
-    let mib = number("backlog_bytes_max") >> 20;
+    let mib = status.backlog_bytes_max >> 20;
     format!("{age}, up to {mib} MiB or {entries} entries")
 }
 
 /// The retained log and the consumers of `node`, and the progress of the webhook.
-fn details(status: &Value, node: &str) -> String {
-    let field = |key: &str| text(&status[key]);
+fn details(status: &Changes, node: &str) -> String {
     let mut lines = format!(
         "Retention: {}\nLog of {node}: after index {}, last commit at index {}\n\
          Consumers of this node: {}",
         retention(status),
-        field("retained_index"),
-        field("commit_index"),
-        field("consumers"),
+        status.retained_index,
+        status.commit_index,
+        status.consumers,
     );
-    if status["consumers"].as_u64() > Some(0) {
-        let lag = field("consumer_lag_bytes");
+    if status.consumers > 0 {
+        let lag = status.consumer_lag_bytes;
         lines.push_str(&format!(", at most {lag} bytes of log behind"));
     }
-    if let Some(index) = status["acknowledged_index"].as_u64() {
+    if let Some(index) = status.acknowledged_index {
         lines.push_str(&format!("\nWebhook: delivered up to index {index}"));
     }
     lines

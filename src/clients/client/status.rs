@@ -8,6 +8,7 @@ use indicatif::HumanDuration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
+use wallaby_api::changes::Changes;
 use wallaby_api::health::{Archive, Health, HealthStatus, Problem, Verdict};
 use wallaby_api::members::MemberDetails;
 use wallaby_api::mounts::Mounts;
@@ -156,7 +157,7 @@ pub(crate) struct Status {
     /// What the node has concluded, or `None` if the credentials do not allow seeing that. The
     /// client prints it, and judges nothing itself.
     health: Option<Health>,
-    changes: Value,
+    changes: Option<Changes>,
     mounts: Option<Mounts>,
     databases: Value,
     sizes: Value,
@@ -193,7 +194,7 @@ impl Status {
             database,
             members: cluster.decode(&members)?,
             health: cluster.decode(&status["health"])?,
-            changes: status["changes"].clone(),
+            changes: cluster.decode(&status["changes"])?,
             mounts: cluster.decode(&status["mounts"])?,
             databases: status["databases"].clone(),
             sizes: sizes(&status["store"]),
@@ -369,9 +370,8 @@ impl Status {
         if let Some(state) = health.and_then(|health| health.archive.as_ref()) {
             sections.push(archive(state, self.database.as_deref()));
         }
-        if self.changes["enabled"] == true {
-            sections.push(changes::summary(&self.changes));
-        }
+        let capture = self.changes.as_ref().filter(|changes| changes.enabled);
+        sections.extend(capture.map(changes::summary));
         if self.check_all().is_ok() {
             sections.push("The cluster is healthy: all checks pass.".to_owned());
         } else if self.check_promises().is_ok() {

@@ -10,11 +10,13 @@
 //!
 //! | Module | Response |
 //! |---|---|
+//! | [`changes`] | `changes` in `GET /status`, and `POST /db/changes/enable` and `disable` |
 //! | [`health`] | `health` in `GET /status` |
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`scrub`] | `POST /scrub` |
 
+pub mod changes;
 pub mod health;
 pub mod members;
 pub mod mounts;

@@ -148,7 +148,7 @@ pub(crate) async fn set_capture(
         .set_capture(is_enabled, parameters.timeout, caller)
         .await;
     match set.and_then(|()| server.database.monitor().change_status()) {
-        Ok(status) => respond::json(StatusCode::OK, section(&status).to_string()),
+        Ok(status) => respond::json(StatusCode::OK, json!(section(&status)).to_string()),
         Err(error) => error_response(respond::status(&error), &error.to_string()),
     }
 }

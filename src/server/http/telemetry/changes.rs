@@ -2,33 +2,33 @@
 
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
 
+use wallaby_api::changes::Changes;
 use wallaby_archive::timestamp;
 use wallaby_runtime::requests::changes::{ChangeStatus, Retention};
 
 /// The `changes` section of `/status`.
-pub(crate) fn section(status: &ChangeStatus) -> Value {
+pub(crate) fn section(status: &ChangeStatus) -> Changes {
     let (retention_seconds, retention_bytes) = match status.retention {
         Retention::Time(age) => (Some(age.as_secs()), None),
         Retention::Bytes(bytes) => (None, Some(bytes)),
     };
-    json!({
-        "acknowledged_index": status.acknowledged_index,
-        "backlog_bytes": status.backlog.bytes,
-        "backlog_bytes_max": status.backlog_max.bytes,
-        "backlog_entries_max": status.backlog_max.entries,
-        "commit_index": status.commit_index,
-        "consumer_lag_bytes": status.consumer_lag.bytes,
-        "consumer_lag_entries": status.consumer_lag.entries,
-        "consumers": status.consumers,
-        "enabled": status.enabled_index.is_some(),
-        "enabled_index": status.enabled_index,
-        "oldest_change_time": status.oldest_time.map(timestamp::text),
-        "retained_index": status.retained_index,
-        "retention_bytes": retention_bytes,
-        "retention_seconds": retention_seconds,
-    })
+    Changes {
+        acknowledged_index: status.acknowledged_index,
+        backlog_bytes: status.backlog.bytes,
+        backlog_bytes_max: status.backlog_max.bytes,
+        backlog_entries_max: status.backlog_max.entries,
+        commit_index: status.commit_index,
+        consumer_lag_bytes: status.consumer_lag.bytes,
+        consumer_lag_entries: status.consumer_lag.entries,
+        consumers: status.consumers,
+        enabled: status.enabled_index.is_some(),
+        enabled_index: status.enabled_index,
+        oldest_change_time: status.oldest_time.map(timestamp::text),
+        retained_index: status.retained_index,
+        retention_bytes,
+        retention_seconds,
+    }
 }
 
 /// Adds the gauges of change data capture.
