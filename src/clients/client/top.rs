@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use ureq::http::Method;
+use wallaby_api::statistics::{Statement, Statistics};
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -49,16 +50,17 @@ pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
     let path = format!("/statistics?all={}", flags.all);
     if flags.reset {
-        let reply = cluster.exchange(Method::DELETE, &path, &json!({}))?;
-        let failures: Vec<_> = missing(&reply, "may not have been reset").collect();
+        let json = cluster.exchange(Method::DELETE, &path, &json!({}))?;
+        let statistics = cluster.decode(&json)?;
+        let failures: Vec<_> = missing(&statistics, "may not have been reset").collect();
         if !failures.is_empty() {
             return Err(ClientError::PartialReset(failures.join("; ")));
         }
-        report("The statement statistics were reset.", &reply);
+        report("The statement statistics were reset.", &json);
         return Ok(());
     }
     let path = format!("{path}&sort={}&limit={}", flags.sort, flags.limit);
-    let mut reply = cluster.json(&path)?;
+    let (mut statistics, mut json) = fetch(&cluster, &path)?;
     let mut failure = None;
     while let Some((width, height)) = terminal_size::terminal_size_of(io::stdout())
         && !(flags.once || is_json())
@@ -67,7 +69,7 @@ pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
         for note in failure
             .take()
             .into_iter()
-            .chain(missing(&reply, "are not included"))
+            .chain(missing(&statistics, "are not included"))
         {
             lines.extend(
                 textwrap::wrap(&note, usize::from(width.0))
@@ -76,7 +78,7 @@ pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
             );
         }
         lines.push(String::new());
-        lines.extend(render(&reply, flags.all, width.0.into()));
+        lines.extend(render(&statistics, flags.all, width.0.into()));
         lines.truncate(usize::from(height.0).saturating_sub(1));
         print_line(format_args!("{CLEAR_SCREEN}{}", escape(&lines.join("\n"))));
         std::thread::sleep(REFRESH_INTERVAL);
@@ -85,47 +87,54 @@ pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
             "{CLEAR_FIRST_LINE}Waiting for {}",
             cluster.node()
         ));
-        match cluster.json(&path) {
-            Ok(next) => reply = next,
+        match fetch(&cluster, &path) {
+            Ok(next) => (statistics, json) = next,
             Err(error) => failure = Some(format!("Not up to date: {error}")),
         }
     }
     report(
-        escape(&render(&reply, flags.all, usize::MAX).join("\n")),
-        &reply,
+        escape(&render(&statistics, flags.all, usize::MAX).join("\n")),
+        &json,
     );
-    missing(&reply, "are not included").for_each(warn);
+    missing(&statistics, "are not included").for_each(warn);
     Ok(())
 }
 
-fn missing(reply: &Value, effect: &str) -> impl Iterator<Item = String> {
-    let nodes = reply["missing_nodes"].as_array().into_iter().flatten();
-    let names = nodes.filter_map(Value::as_str);
+fn fetch(cluster: &Cluster, path: &str) -> Result<(Statistics, Value), ClientError> {
+    let json = cluster.json(path)?;
+    Ok((cluster.decode(&json)?, json))
+}
+
+fn missing(statistics: &Statistics, effect: &str) -> impl Iterator<Item = String> {
+    let names = statistics.missing_nodes.iter();
     names.map(move |name| format!("node {name} did not respond, so its statistics {effect}"))
 }
 
 /// Returns the lines of the table. In a narrow terminal, each statement is below its numbers.
-fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
-    let Some(statements) = reply["statements"]
-        .as_array()
-        .filter(|statements| !statements.is_empty())
-    else {
+fn render(statistics: &Statistics, shows_database: bool, width: usize) -> Vec<String> {
+    let statements = &statistics.statements;
+    if statements.is_empty() {
         return vec!["No statement has run since the last reset or restart.".to_owned()];
-    };
-    let cells = |statement: &Value| {
-        COLUMNS.map(|(_, key)| match statement[key].as_f64() {
-            Some(ms) if key.ends_with("_ms") => duration(ms),
-            _ => statement[key].to_string(),
-        })
-    };
-    let numbers = table(
-        &COLUMNS.map(|column| column.0),
-        statements.iter().map(cells),
-    );
+    }
+    let headers = [
+        "TOTAL", "CALLS", "MEAN", "P99", "ROWS", "ERRORS", "SCANS", "LOCK",
+    ];
+    let rows = statements.iter().map(|statement| {
+        [
+            duration(statement.total_ms),
+            statement.calls.to_string(),
+            duration(statement.mean_ms),
+            duration(statement.p99_ms),
+            statement.rows.to_string(),
+            statement.errors.to_string(),
+            statement.scan_steps.to_string(),
+            duration(statement.lock_ms),
+        ]
+    });
+    let numbers = table(&headers, rows);
     let indent = numbers.lines().map(str::len).max().unwrap_or(0) + 2;
     let texts = statements.iter().map(|statement| {
-        let [database, sql] =
-            ["database", "sql"].map(|field| statement[field].as_str().unwrap_or(""));
+        let Statement { database, sql, .. } = statement;
         let remarks = remarks(statement).concat();
         if shows_database {
             format!("{database}: {sql}{remarks}")
@@ -148,10 +157,10 @@ fn render(reply: &Value, shows_database: bool, width: usize) -> Vec<String> {
 }
 
 /// What the statement has cost concurrent transactions. Few statements have any of these counts.
-fn remarks(statement: &Value) -> Vec<String> {
-    let conflicts = statement["conflicts"].as_u64().filter(|count| *count > 0);
+fn remarks(statement: &Statement) -> Vec<String> {
+    let conflicts = Some(statement.conflicts).filter(|count| *count > 0);
     let conflicts = conflicts.map(|count| format!(" [conflicts: {count}]"));
-    let fallbacks = statement["fallbacks"].as_object().into_iter().flatten();
+    let fallbacks = statement.fallbacks.iter();
     let fallbacks = fallbacks.map(|(reason, count)| format!(" [locked for {reason}: {count}]"));
     conflicts.into_iter().chain(fallbacks).collect()
 }
@@ -175,16 +184,6 @@ fn duration(ms: f64) -> String {
     }
 }
 
-const COLUMNS: [(&str, &str); 8] = [
-    ("TOTAL", "total_ms"),
-    ("CALLS", "calls"),
-    ("MEAN", "mean_ms"),
-    ("P99", "p99_ms"),
-    ("ROWS", "rows"),
-    ("ERRORS", "errors"),
-    ("SCANS", "scan_steps"),
-    ("LOCK", "lock_ms"),
-];
 const STATEMENT_WIDTH_MIN: usize = 50;
 const CLEAR_FIRST_LINE: &str = "\x1b[H\x1b[K";
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";

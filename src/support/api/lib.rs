@@ -15,9 +15,11 @@
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`scrub`] | `POST /scrub` |
+//! | [`statistics`] | `GET /statistics` and `DELETE /statistics` |
 
 pub mod changes;
 pub mod health;
 pub mod members;
 pub mod mounts;
 pub mod scrub;
+pub mod statistics;

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use http::{Method, Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::json;
 
+use wallaby_api::statistics::{Statement, Statistics};
 use wallaby_host::{DatabaseId, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
@@ -57,9 +58,12 @@ pub(crate) async fn handle(
         .databases()
         .statistics(scope, action, timeout)
         .await;
-    let statements: Value = found.statements.iter().take(limit).map(to_json).collect();
-    let body = json!({ "statements": statements, "missing_nodes": found.missing_nodes });
-    let mut body = body.to_string().into_bytes();
+    let statements = found.statements.into_iter().take(limit);
+    let statistics = Statistics {
+        statements: statements.map(statement).collect(),
+        missing_nodes: found.missing_nodes,
+    };
+    let mut body = json!(statistics).to_string().into_bytes();
     if parameters.flag("pretty") {
         body = json::indent(&body);
     }
@@ -70,23 +74,23 @@ fn error(status: StatusCode, message: &str) -> Response<Body> {
     respond::json(status, json!({ "error": message }).to_string())
 }
 
-fn to_json((database, totals): &(String, StatementTotals)) -> Value {
+fn statement((database, totals): (String, StatementTotals)) -> Statement {
     let milliseconds = |ns: u64| ns.div_ceil(1000) as f64 / 1000.0;
-    json!({
-        "database": database,
-        "sql": totals.sql,
-        "calls": totals.calls,
-        "total_ms": milliseconds(totals.total_ns),
-        "mean_ms": milliseconds(totals.mean_ns()),
-        "p99_ms": milliseconds(totals.p99_ns()),
-        "max_ms": milliseconds(totals.max_ns),
-        "rows": totals.rows,
-        "errors": totals.errors,
-        "scan_steps": totals.scan_steps,
-        "lock_ms": milliseconds(totals.lock_ns),
-        "conflicts": totals.conflicts.unwrap_or(0),
-        "fallbacks": totals.fallbacks,
-    })
+    Statement {
+        database,
+        sql: totals.sql.clone(),
+        calls: totals.calls,
+        total_ms: milliseconds(totals.total_ns),
+        mean_ms: milliseconds(totals.mean_ns()),
+        p99_ms: milliseconds(totals.p99_ns()),
+        max_ms: milliseconds(totals.max_ns),
+        rows: totals.rows,
+        errors: totals.errors,
+        scan_steps: totals.scan_steps,
+        lock_ms: milliseconds(totals.lock_ns),
+        conflicts: totals.conflicts.unwrap_or(0),
+        fallbacks: totals.fallbacks,
+    }
 }
 
 /// Keeps an unreachable member from delaying the statistics of the others.
