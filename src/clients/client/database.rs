@@ -6,6 +6,7 @@ mod recover;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
+use wallaby_api::databases::{Configuration, Database, Replica, Restored};
 use wallaby_archive::timestamp;
 
 use crate::address;
@@ -13,14 +14,14 @@ use crate::archive_flags::past_time;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
+use crate::escape::escape_line;
 use crate::output::report;
 use crate::prompt::confirm;
-use crate::status::text;
 use crate::switch::switch;
 use crate::table::table;
 use crate::transfer::await_load;
 
-pub(crate) const DATABASES: &str = "/v1/organizations/default/databases";
+const DATABASES: &str = "/v1/organizations/default/databases";
 
 /// The flags of `wallaby database`.
 #[derive(clap::Args)]
@@ -122,7 +123,8 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
         Action::Limit { name, size } => {
             let limit = json!({ "size_limit": size.0 });
             let reply = cluster.exchange(Method::PATCH, &path(name, "/configuration")?, &limit)?;
-            let summary = format!("Size limit of {name}: {}", size_limit(&reply));
+            let settings: Configuration = cluster.decode(&reply)?;
+            let summary = format!("Size limit of {name}: {}", size_limit(settings.size_limit));
             (summary, reply)
         }
         Action::Configure {
@@ -133,7 +135,9 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
             let change =
                 json!({ "delete_protection": delete_protection, "block_writes": block_writes });
             let reply = cluster.exchange(Method::PATCH, &path(name, "/configuration")?, &change)?;
-            (format!("Settings of {name}: {}", switches(&reply)), reply)
+            let settings: Configuration = cluster.decode(&reply)?;
+            let switches = switches(settings.delete_protection, settings.block_writes);
+            (format!("Settings of {name}: {switches}"), reply)
         }
         Action::Restore { name, at, position } => {
             let at = at
@@ -145,10 +149,9 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
             let reply = await_load(&cluster, || {
                 cluster.post_once(&path(name, "/restore")?, &point)
             })?;
-            let undo = format!(
-                "wallaby database restore {name} --position {}",
-                text(&reply["undo"]["position"])
-            );
+            let restored: Restored = cluster.decode(&reply)?;
+            let position = escape_line(&restored.undo.position);
+            let undo = format!("wallaby database restore {name} --position {position}");
             (
                 format!("Restored database {name}. To undo that, run:\n{undo}"),
                 reply,
@@ -174,38 +177,40 @@ fn fetch(cluster: &Cluster, name: &str) -> Result<Value, ClientError> {
 
 /// Returns the outcome as text and as JSON, as the functions below do.
 fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError> {
-    let databases = cluster.json(&format!("{DATABASES}?deleted={deleted}"))?["databases"].take();
-    let (header, time) = if deleted {
-        ("DELETED", "deleted_at")
-    } else {
-        ("CREATED", "created_at")
-    };
-    let rows = databases.as_array().into_iter().flatten().map(|database| {
-        let [name, state, health, time] =
-            ["Name", "state", "health", time].map(|key| text(&database[key]));
-        [
-            name,
-            state,
-            health,
-            nodes(database),
-            size_limit(database),
-            time,
-            Vec::from_iter(replicas(database).map(|replica| text(&replica["state"]))).join(","),
-        ]
+    let json = cluster.json(&format!("{DATABASES}?deleted={deleted}"))?["databases"].take();
+    let databases: Vec<Database> = cluster.decode(&json)?;
+    let rows = databases.into_iter().map(|database| {
+        let replicas = database.replicas.into_iter().flatten();
+        let states: Vec<_> = replicas.map(|replica| replica.state).collect();
+        let cells = [
+            database.name,
+            database.state,
+            database.health.unwrap_or_default(),
+            database.nodes.join(","),
+            size_limit(database.size_limit),
+            database.deleted_at.unwrap_or(database.created_at),
+            states.join(","),
+        ];
+        cells.map(|cell| escape_line(&cell))
     });
-    Ok((
-        table(
-            &[
-                "NAME", "STATE", "HEALTH", "NODES", "LIMIT", header, "REPLICAS",
-            ],
-            rows,
-        ),
-        databases,
-    ))
+    let time = if deleted { "DELETED" } else { "CREATED" };
+    let headers = [
+        "NAME", "STATE", "HEALTH", "NODES", "LIMIT", time, "REPLICAS",
+    ];
+    Ok((table(&headers, rows), json))
+}
+
+/// The names of the named databases that are not deleted.
+pub(crate) fn names(cluster: &Cluster) -> Result<Vec<String>, ClientError> {
+    let databases: Vec<Database> = cluster.decode(&cluster.json(DATABASES)?["databases"])?;
+    Ok(databases
+        .into_iter()
+        .map(|database| database.name)
+        .collect())
 }
 
 fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
-    let mut database = match cluster.json(&path(name, "?replicas")?) {
+    let mut json = match cluster.json(&path(name, "?replicas")?) {
         // Release 0.4 does not know the parameter.
         Err(ClientError::Rejected {
             status: StatusCode::BAD_REQUEST,
@@ -213,40 +218,37 @@ fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
         }) => fetch(cluster, name)?,
         reply => reply?["database"].take(),
     };
-    let states = Vec::from_iter(replicas(&database).map(|replica| {
-        let [node, state] = ["node", "state"].map(|key| text(&replica[key]));
-        let reason = replica["reason"]
-            .as_str()
-            .map(|reason| format!(" ({reason})"));
-        format!("{node}: {state}{}", reason.unwrap_or_default())
-    }));
+    let database: Database = cluster.decode(&json)?;
+    let replicas: Vec<_> = database.replicas.iter().flatten().map(replica).collect();
     // Only the size needs a quorum. Without one, the operator most needs to see the nodes.
     let size = match cluster.send_once(Method::GET, &path(name, "/usage?timeout=5s")?) {
         Ok(mut reply) => {
-            database["storage_bytes"] = reply["database"]["usage"]["storage_bytes"].take();
-            size(&database["storage_bytes"]).unwrap_or_default()
+            json["storage_bytes"] = reply["database"]["usage"]["storage_bytes"].take();
+            ByteSize(cluster.decode(&json["storage_bytes"])?).to_string()
         }
         Err(error) => format!("unknown: {error}"),
     };
+    let settings = switches(database.delete_protection, database.block_writes);
+    let parent = database.parent.map(|parent| parent.name);
     let lines = [
-        ("Name", text(&database["Name"])),
-        ("ID", text(&database["DbId"])),
-        ("State", text(&database["state"])),
-        ("URL", text(&database["url"])),
-        ("Nodes", nodes(&database)),
-        ("Replicas", states.join(&format!("\n{:12}", ""))),
-        ("Group", text(&database["group_id"])),
+        ("Name", escape_line(&database.name)),
+        ("ID", escape_line(&database.id)),
+        ("State", escape_line(&database.state)),
+        ("URL", escape_line(&database.url)),
+        ("Nodes", escape_line(&database.nodes.join(","))),
+        ("Replicas", replicas.join(&format!("\n{:12}", ""))),
+        ("Group", escape_line(&database.group_id.unwrap_or_default())),
         ("Size", size),
-        ("Size limit", size_limit(&database)),
-        ("Settings", switches(&database)),
-        ("Created", text(&database["created_at"])),
-        ("Fork of", text(&database["parent"]["name"])),
+        ("Size limit", size_limit(database.size_limit)),
+        ("Settings", settings),
+        ("Created", escape_line(&database.created_at)),
+        ("Fork of", escape_line(&parent.unwrap_or_default())),
     ];
     let lines = lines.iter().filter(|(_, value)| !value.is_empty());
     let lines: Vec<_> = lines
         .map(|(label, value)| format!("{label:12}{value}"))
         .collect();
-    Ok((lines.join("\n"), database))
+    Ok((lines.join("\n"), json))
 }
 
 fn delete(
@@ -281,26 +283,20 @@ fn delete(
     Ok((format!("Database {name} is {done}."), json))
 }
 
-fn switches(database: &Value) -> String {
-    let describe = |key| format!("{key} {}", if database[key] == true { "on" } else { "off" });
-    ["delete_protection", "block_writes"]
-        .map(describe)
-        .join(", ")
+fn switches(delete_protection: bool, block_writes: bool) -> String {
+    let [protection, block] =
+        [delete_protection, block_writes].map(|is_on| if is_on { "on" } else { "off" });
+    format!("delete_protection {protection}, block_writes {block}")
 }
 
-fn replicas(database: &Value) -> impl Iterator<Item = &Value> {
-    database["replicas"].as_array().into_iter().flatten()
+fn replica(replica: &Replica) -> String {
+    let state = escape_line(&format!("{}: {}", replica.node, replica.state));
+    match &replica.reason {
+        Some(reason) => format!("{state} ({reason})"),
+        None => state,
+    }
 }
 
-fn nodes(database: &Value) -> String {
-    let nodes = database["nodes"].as_array().into_iter().flatten();
-    nodes.map(text).collect::<Vec<_>>().join(",")
-}
-
-fn size(bytes: &Value) -> Option<String> {
-    Some(ByteSize(bytes.as_u64()?).to_string())
-}
-
-fn size_limit(database: &Value) -> String {
-    size(&database["size_limit"]).unwrap_or_else(|| "none".to_owned())
+fn size_limit(bytes: Option<u64>) -> String {
+    bytes.map_or_else(|| "none".to_owned(), |bytes| ByteSize(bytes).to_string())
 }

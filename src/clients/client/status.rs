@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use ureq::http::StatusCode;
 use wallaby_api::changes::Changes;
+use wallaby_api::databases::DatabasesSummary;
 use wallaby_api::health::{Archive, Health, HealthStatus, Problem, Verdict};
 use wallaby_api::members::MemberDetails;
 use wallaby_api::mounts::Mounts;
@@ -159,7 +160,8 @@ pub(crate) struct Status {
     health: Option<Health>,
     changes: Option<Changes>,
     mounts: Option<Mounts>,
-    databases: Value,
+    /// `None` if the cluster has never had a named database.
+    databases: Option<DatabasesSummary>,
     sizes: Value,
     /// The output of `--json`.
     json: Value,
@@ -196,7 +198,7 @@ impl Status {
             health: cluster.decode(&status["health"])?,
             changes: cluster.decode(&status["changes"])?,
             mounts: cluster.decode(&status["mounts"])?,
-            databases: status["databases"].clone(),
+            databases: cluster.decode(&status["databases"])?,
             sizes: sizes(&status["store"]),
             json: json_output(&status, &members),
         })
@@ -363,7 +365,7 @@ impl Status {
                 .filter_map(|member| self.transfer(member)),
         );
         sections.extend(self.space());
-        sections.extend(databases(&self.databases));
+        sections.extend(self.databases.as_ref().map(databases));
         let health = self.health.as_ref();
         sections.extend(health.map(|health| crate::scrub::summary(health.scrub.as_ref())));
         sections.extend(self.mounts.iter().flat_map(mounts));
@@ -502,37 +504,32 @@ fn problem(problem: &Problem) -> String {
     format!("{lines}\n  Remedy: {remedy}")
 }
 
-/// Summarizes the named databases, if the cluster has ever had one.
-fn databases(summary: &Value) -> Option<String> {
-    let mut counts = format!("Named databases: {}", summary["total"].as_u64()?);
-    for key in [
-        "creating",
-        "restoring",
-        "moving",
-        "with_problems",
-        "deleted",
+/// Summarizes the named databases.
+fn databases(summary: &DatabasesSummary) -> String {
+    let mut counts = format!("Named databases: {}", summary.total);
+    for (label, count) in [
+        ("creating", summary.creating),
+        ("restoring", summary.restoring),
+        ("moving", summary.moving),
+        ("with problems", summary.with_problems),
+        ("deleted", summary.deleted),
     ] {
-        if summary[key].as_u64() > Some(0) {
-            counts += &format!("; {}: {}", key.replace('_', " "), summary[key]);
+        if count > 0 {
+            counts += &format!("; {label}: {count}");
         }
     }
-    let nodes = summary["nodes"].as_array()?.iter().map(|node| {
-        let [name, zone, replicas, open, leaders] =
-            ["name", "zone", "replicas", "open", "leaders"].map(|key| text(&node[key]));
-        if node["reachable"] == true {
-            [name, zone, replicas, open, leaders]
+    let nodes = summary.nodes.iter().map(|node| {
+        let name = escape_line(&node.name);
+        let zone = escape_line(node.zone.as_deref().unwrap_or_default());
+        let (open, leaders) = if node.reachable {
+            (node.open.to_string(), node.leaders.to_string())
         } else {
-            [
-                name,
-                zone,
-                replicas,
-                "unreachable".to_owned(),
-                String::new(),
-            ]
-        }
+            ("unreachable".to_owned(), String::new())
+        };
+        [name, zone, node.replicas.to_string(), open, leaders]
     });
     let nodes = table(&["NODE", "ZONE", "REPLICAS", "AWAKE", "LEADING"], nodes);
-    Some(format!("{counts}\n{nodes}"))
+    format!("{counts}\n{nodes}")
 }
 
 /// A table of the connected mounts if there are any, and a note if the lease's holder is not one.

@@ -1,15 +1,16 @@
 //! `wallaby token`: issues and revokes the tokens of a named database.
 
 use serde_json::json;
+use wallaby_api::databases::Token;
 
 use crate::address::percent_encode;
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::database::path;
 use crate::error::ClientError;
+use crate::escape::escape_line;
 use crate::output::{report, warn};
 use crate::prompt::confirm;
-use crate::status::text;
 use crate::switch::switch;
 
 /// The flags of `wallaby token`.
@@ -99,7 +100,8 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             let timeout = libsql_timeout.as_deref().map(percent_encode);
             operation.extend(timeout.map(|timeout| format!("&libsql_timeout={timeout}")));
             let reply = cluster.post_idempotent(&path(name, &operation)?, &json!({}))?;
-            report(text(&reply["jwt"]), &reply);
+            let Token { jwt } = cluster.decode(&reply)?;
+            report(escape_line(&jwt), &reply);
         }
         Action::Rotate { grace, yes } => {
             let when = grace

@@ -16,7 +16,7 @@ use crate::catalog::Catalog;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
 use crate::health::assessor::Assessor;
-use crate::health::summary::DatabasesSummary;
+use crate::health::summary::summarize;
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::open_replica::DatabaseGuard;
 use crate::lifecycle::opener::Opener;
@@ -31,6 +31,7 @@ use crate::recovery::restorer::Restorer;
 use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
 use top::{ClusterStatistics, Gatherer};
+use wallaby_api::databases::DatabasesSummary;
 use wallaby_api::scrub::ScrubReport;
 use wallaby_replica::Database;
 use wallaby_runtime::health::report::ClusterHealth;
@@ -264,7 +265,7 @@ impl Databases {
         self.default
             .group()
             .catalog()
-            .map(|_| DatabasesSummary::new(&self.catalog, &self.nodes.update(), health))
+            .map(|_| summarize(&self.catalog, &self.nodes.update(), health))
     }
 
     /// Lists or resets the statement statistics of every node that responds within `timeout`.

@@ -73,7 +73,6 @@ pub use databases::decoders::DECODERS;
 pub use databases::top::ClusterStatistics;
 pub use databases::{Databases, Location};
 pub use error::DatabaseError;
-pub use health::summary::{DatabasesSummary, NodeSummary};
 pub use host::Host;
 pub use lifecycle::open_replica::{DatabaseGuard, Occupant};
 pub use maintenance::scrub::ScrubTarget;

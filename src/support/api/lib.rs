@@ -11,6 +11,7 @@
 //! | Module | Response |
 //! |---|---|
 //! | [`changes`] | `changes` in `GET /status`, and `POST /db/changes/enable` and `disable` |
+//! | [`databases`] | The platform API, and `databases` in `GET /status` |
 //! | [`health`] | `health` in `GET /status` |
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
@@ -18,6 +19,7 @@
 //! | [`statistics`] | `GET /statistics` and `DELETE /statistics` |
 
 pub mod changes;
+pub mod databases;
 pub mod health;
 pub mod members;
 pub mod mounts;

@@ -7,15 +7,16 @@ use bytesize::ByteSize;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use ureq::http::Method;
+use wallaby_api::databases::Database;
 use wallaby_archive::timestamp;
 
 use super::{DATABASES, fetch, path};
 use crate::archive_flags::past_time;
 use crate::cluster::Cluster;
 use crate::error::ClientError;
+use crate::escape::escape_line;
 use crate::import;
 use crate::output::warn;
-use crate::status::text;
 use crate::transfer::await_load;
 
 #[derive(clap::Args)]
@@ -52,22 +53,21 @@ pub(super) fn run(cluster: &Cluster, flags: &CreateFlags) -> Result<(String, Val
             .map(timestamp::text);
         request["seed"] = json!({ "type": "database", "name": source, "timestamp": at });
     }
-    let mut database = await_load(cluster, || {
+    let mut json = await_load(cluster, || {
         cluster.exchange(Method::POST, DATABASES, &request)
     })?["database"]
         .take();
+    let database: Database = cluster.decode(&json)?;
     if let Some(file) = &flags.from {
-        upload(cluster, name, &database["DbId"], file)?;
-        database["state"] = json!("ready");
+        upload(cluster, name, &database.id, file)?;
+        json["state"] = json!("ready");
     }
-    Ok((
-        format!("Created database {name} at {}", text(&database["url"])),
-        database,
-    ))
+    let url = escape_line(&database.url);
+    Ok((format!("Created database {name} at {url}"), json))
 }
 
 /// Loads the file. If that fails or is interrupted, removes the database again.
-fn upload(cluster: &Cluster, name: &str, id: &Value, file: &Path) -> Result<(), ClientError> {
+fn upload(cluster: &Cluster, name: &str, id: &str, file: &Path) -> Result<(), ClientError> {
     for signal in [SIGINT, SIGTERM] {
         // Without the handler, a signal merely leaves a database that awaits its upload.
         let _ = signal_hook::flag::register(signal, Arc::clone(cluster.cancel_flag()));
@@ -75,9 +75,10 @@ fn upload(cluster: &Cluster, name: &str, id: &Value, file: &Path) -> Result<(), 
     let Err(error) = import::upload(cluster, &format!("/d/{name}/db/load"), file, false) else {
         return Ok(());
     };
-    let removed = fetch(cluster, name).and_then(|found| {
+    let removed = fetch(cluster, name).and_then(|json| {
+        let found: Database = cluster.decode(&json)?;
         // If only the response was lost, the database is complete and may be in use.
-        if found["DbId"] == *id && found["state"] == "awaiting_upload" {
+        if found.id == id && found.state == "awaiting_upload" {
             cluster.send_once(Method::DELETE, &path(name, "?purge")?)?;
         }
         Ok(())

@@ -5,14 +5,15 @@ use std::thread;
 
 use serde_json::{Value, json};
 use ureq::http::Method;
+use wallaby_api::databases::Recovered;
 
-use super::{DATABASES, path};
+use super::{names, path};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
+use crate::escape::escape_line;
 use crate::output::report;
 use crate::prompt::confirm;
-use crate::status::text;
 use crate::switch::switch;
 
 #[derive(clap::Args)]
@@ -57,7 +58,8 @@ pub(super) fn run(
         return recover_all(cluster, connection, &body);
     };
     let reply = cluster.exchange(Method::POST, &path, &json!({ "from": flags.from }))?;
-    Ok((text(&reply["message"]), reply))
+    let Recovered { message } = cluster.decode(&reply)?;
+    Ok((escape_line(&message.unwrap_or_default()), reply))
 }
 
 fn recover_all(
@@ -69,9 +71,7 @@ fn recover_all(
         // A recovery does not wait for a slow store, and the list would lack adopted databases.
         recover(cluster, "_catalog", body)?;
     }
-    let listed = cluster.json(DATABASES)?;
-    let databases = listed["databases"].as_array().into_iter().flatten();
-    let names: Vec<String> = databases.map(|database| text(&database["Name"])).collect();
+    let names = names(cluster)?;
     let next = AtomicUsize::new(0);
     let recovered = AtomicUsize::new(0);
     let work = || {
@@ -112,8 +112,8 @@ fn recover_all(
 /// Recovers a database and prints the outcome. Returns `false` if the database has a quorum.
 fn recover(cluster: &Cluster, name: &str, body: &Value) -> Result<bool, ClientError> {
     let reply = cluster.exchange(Method::POST, &path(name, "/recover")?, body)?;
-    let message = reply["message"].as_str();
-    if let Some(message) = message {
+    let Recovered { message } = cluster.decode(&reply)?;
+    if let Some(message) = &message {
         report(message, &json!({ "database": name, "message": message }));
     }
     Ok(message.is_some())

@@ -102,7 +102,7 @@ fn databases(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     let in_url = split_database(&node).1;
     let current = current.as_deref().or(in_url).unwrap_or("default");
     let platform = session.cluster.with_database(None)?;
-    let listed = match platform.json(database::DATABASES) {
+    let listed = match database::names(&platform) {
         Err(ClientError::Rejected {
             status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
             ..
@@ -112,8 +112,7 @@ fn databases(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
         }
         listed => listed?,
     };
-    let records = listed["databases"].as_array().into_iter().flatten();
-    let names = records.filter_map(|record| record["Name"].as_str());
+    let names = listed.iter().map(String::as_str);
     let line = |name: &str| {
         let mark = if name == current { " (current)" } else { "" };
         format!("{name}{mark}\n")

@@ -2,92 +2,57 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Serialize;
-
 use crate::catalog::Catalog;
 use crate::peers::nodes::NodeList;
 use crate::record::DatabaseState;
+use wallaby_api::databases::{DatabasesSummary, NodeSummary};
 use wallaby_runtime::health::promises::Verdict;
 use wallaby_runtime::health::report::ClusterHealth;
 
-/// The state of the named databases. Its size does not depend on their number.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct DatabasesSummary {
-    /// The number of databases that are not deleted.
-    pub total: usize,
-    /// The number of deleted databases that can be brought back.
-    pub deleted: usize,
-    /// The number of databases that are being created.
-    pub creating: usize,
-    /// The number of databases that wait to be restored or recovered.
-    pub restoring: usize,
-    /// The number of databases whose replicas are being moved, or wait for that.
-    pub moving: usize,
-    /// The number of databases that a problem names, or whose health is unknown.
-    pub with_problems: usize,
-    /// The members of the cluster.
-    pub nodes: Vec<NodeSummary>,
-}
-
-/// The replicas of named databases on one node.
-#[derive(Clone, Debug, Serialize)]
-pub struct NodeSummary {
-    /// The node's value of `--node-id`.
-    pub name: String,
-    /// The node's value of `--zone`.
-    pub zone: Option<String>,
-    /// Whether the node responds. Otherwise its numbers are the last known ones.
-    pub reachable: bool,
-    /// The number of replicas on the node.
-    pub replicas: usize,
-    /// The number of the node's replicas that are awake.
-    pub open: usize,
-    /// The number of the node's replicas that lead their database.
-    pub leaders: usize,
-}
-
-impl DatabasesSummary {
-    pub(crate) fn new(catalog: &Catalog, nodes: &NodeList, health: &ClusterHealth) -> Self {
-        let mut summary = Self::default();
-        let records = catalog.select(|record| !record.is_purged);
-        let mut replicas = BTreeMap::new();
-        let voters = nodes
-            .0
-            .values()
-            .filter(|node| node.member.voter && !nodes.is_draining(&node.member.name));
-        let wanted = nodes.replicas().min(voters.count());
-        for record in &records {
-            let state = record.state();
-            summary.total += usize::from(state != DatabaseState::Deleted);
-            summary.deleted += usize::from(state == DatabaseState::Deleted);
-            summary.creating += usize::from(state == DatabaseState::Creating);
-            summary.restoring += usize::from(state == DatabaseState::Restoring);
-            let must_move = !record.target.is_empty()
-                || record.nodes.len() != wanted
-                || record.nodes.iter().any(|node| nodes.is_draining(node));
-            summary.moving += usize::from(must_move && record.key().is_some());
-            for name in &record.nodes {
-                *replicas.entry(name).or_default() += 1;
-            }
+pub(crate) fn summarize(
+    catalog: &Catalog,
+    nodes: &NodeList,
+    health: &ClusterHealth,
+) -> DatabasesSummary {
+    let mut summary = DatabasesSummary::default();
+    let records = catalog.select(|record| !record.is_purged);
+    let mut replicas = BTreeMap::new();
+    let voters = nodes
+        .0
+        .values()
+        .filter(|node| node.member.voter && !nodes.is_draining(&node.member.name));
+    let wanted = nodes.replicas().min(voters.count());
+    for record in &records {
+        let state = record.state();
+        summary.total += usize::from(state != DatabaseState::Deleted);
+        summary.deleted += usize::from(state == DatabaseState::Deleted);
+        summary.creating += usize::from(state == DatabaseState::Creating);
+        summary.restoring += usize::from(state == DatabaseState::Restoring);
+        let must_move = !record.target.is_empty()
+            || record.nodes.len() != wanted
+            || record.nodes.iter().any(|node| nodes.is_draining(node));
+        summary.moving += usize::from(must_move && record.key().is_some());
+        for name in &record.nodes {
+            *replicas.entry(name).or_default() += 1;
         }
-        for (name, node) in &nodes.0 {
-            summary.nodes.push(NodeSummary {
-                name: name.clone(),
-                zone: node.report.zone.clone(),
-                reachable: node.is_reachable,
-                replicas: replicas.get(name).copied().unwrap_or(0),
-                open: node.report.open,
-                leaders: node.report.leaders,
-            });
-        }
-        let reported = health
-            .findings
-            .iter()
-            .flat_map(|finding| &finding.databases);
-        let unknown = health.databases.iter();
-        let unknown = unknown.filter(|(_, (verdict, _))| *verdict == Verdict::Unknown);
-        let names = reported.chain(unknown.map(|(name, _)| name));
-        summary.with_problems = names.collect::<BTreeSet<_>>().len();
-        summary
     }
+    for (name, node) in &nodes.0 {
+        summary.nodes.push(NodeSummary {
+            name: name.clone(),
+            zone: node.report.zone.clone(),
+            reachable: node.is_reachable,
+            replicas: replicas.get(name).copied().unwrap_or(0),
+            open: node.report.open,
+            leaders: node.report.leaders,
+        });
+    }
+    let reported = health
+        .findings
+        .iter()
+        .flat_map(|finding| &finding.databases);
+    let unknown = health.databases.iter();
+    let unknown = unknown.filter(|(_, (verdict, _))| *verdict == Verdict::Unknown);
+    let names = reported.chain(unknown.map(|(name, _)| name));
+    summary.with_problems = names.collect::<BTreeSet<_>>().len();
+    summary
 }

@@ -7,6 +7,7 @@ use http::uri::Authority;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 
+use wallaby_api::databases::{Configuration, Database, Parent, Recovered, Restored, Token, Undo};
 use wallaby_host::{DatabaseError, DatabaseRecord};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
@@ -189,7 +190,8 @@ impl Call<'_> {
                 let lifetime = platform::token_lifetime(parameter("expiration"))?;
                 let options = platform::token_options(parameter)?;
                 let issuer = self.server.host.access();
-                json!({ "jwt": issuer.issue_token(name, access, options, lifetime).await? })
+                let jwt = issuer.issue_token(name, access, options, lifetime).await?;
+                json!(Token { jwt })
             }
             Operation::RevokeTokens => admin.revoke_tokens(name).await.map(|()| json!({}))?,
             Operation::RotateKey => {
@@ -202,7 +204,8 @@ impl Call<'_> {
             Operation::Restore => return self.restore(body).await,
             Operation::Recover => {
                 let Recovery { from, if_needed } = platform::parse(body)?;
-                json!({ "message": admin.recover(name, from, if_needed).await? })
+                let message = admin.recover(name, from, if_needed).await?;
+                json!(Recovered { message })
             }
         }))
     }
@@ -228,15 +231,18 @@ impl Call<'_> {
             .databases()
             .restore(self.name, point)
             .await?;
-        let undo = json!({ "position": format!("{:032x}-{index}", group.0) });
-        Ok(self.respond(json!({ "database": self.name, "undo": undo })))
+        let position = format!("{:032x}-{index}", group.0);
+        Ok(self.respond(json!(Restored {
+            database: self.name.to_owned(),
+            undo: Undo { position },
+        })))
     }
 
     async fn get(&self) -> Result<Value, DatabaseError> {
         let record = self.server.host.databases().find(self.name).await?;
         let mut database = self.describe(&record);
         if platform::switch("replicas", self.parameters.text("replicas"))? {
-            database["replicas"] = health::replicas(&*self.server.host.health().await, &record);
+            database.replicas = Some(health::replicas(&*self.server.host.health().await, &record));
         }
         Ok(json!({ "database": database }))
     }
@@ -252,12 +258,12 @@ impl Call<'_> {
         let mut texts = Vec::new();
         for record in records {
             let mut database = self.describe(&record);
-            database["replicas"] = health::replicas(&health, &record);
-            database["storage_bytes"] = json!(sizes.get(&record.uuid));
+            database.replicas = Some(health::replicas(&health, &record));
+            database.storage_bytes = Some(sizes.get(&record.uuid).copied());
             if !deleted {
-                database["health"] = health::of_database(&health, record.name.as_str()).into();
+                database.health = Some(health::of_database(&health, record.name.as_str()).into());
             }
-            texts.push(database.to_string());
+            texts.push(json!(database).to_string());
             tokio::task::consume_budget().await;
         }
         Ok(self.respond(format_args!(r#"{{"databases":[{}]}}"#, texts.join(","))))
@@ -319,7 +325,7 @@ impl Call<'_> {
         Ok(self.respond(json!({ "instances": instances.collect::<Value>() })))
     }
 
-    fn describe(&self, record: &DatabaseRecord) -> Value {
+    fn describe(&self, record: &DatabaseRecord) -> Database {
         // Applications put a scheme before the host name, so it includes the port and the path.
         let hostname = match &self.server.options.database_domain {
             Some(domain) => {
@@ -330,27 +336,32 @@ impl Call<'_> {
             }
             None => format!("{}/d/{}/", self.authority, record.name),
         };
-        json!({
-            "Name": record.name.as_str(),
-            "DbId": record.uuid.to_string(),
-            "Hostname": hostname,
-            "url": self.server.url(&hostname),
-            "state": record.state().name(),
-            "nodes": record.nodes,
-            "group_id": record.group.map(|group| format!("{:032x}", group.0)),
-            "size_limit": record.size_limit_bytes,
-            "created_at": timestamp(record.created_at),
-            "deleted_at": record.deleted_at.map(timestamp),
-            "parent": record.parent.as_ref().map(|name| json!({ "name": name.as_str() })),
-            "group": platform::GROUP,
-            "type": "logical",
-            "version": env!("CARGO_PKG_VERSION"),
-            "allow_attach": false,
-            "block_reads": false,
-            "block_writes": record.block_writes,
-            "delete_protection": record.delete_protection,
-            "is_schema": false,
-        })
+        Database {
+            name: record.name.to_string(),
+            id: record.uuid.to_string(),
+            url: self.server.url(&hostname),
+            hostname,
+            state: record.state().name().to_owned(),
+            nodes: record.nodes.clone(),
+            group_id: record.group.map(|group| format!("{:032x}", group.0)),
+            size_limit: record.size_limit_bytes,
+            created_at: timestamp(record.created_at),
+            deleted_at: record.deleted_at.map(timestamp),
+            parent: record.parent.as_ref().map(|name| Parent {
+                name: name.to_string(),
+            }),
+            group: platform::GROUP.to_owned(),
+            r#type: "logical".to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            allow_attach: false,
+            block_reads: false,
+            block_writes: record.block_writes,
+            delete_protection: record.delete_protection,
+            is_schema: false,
+            replicas: None,
+            storage_bytes: None,
+            health: None,
+        }
     }
 
     fn respond(&self, body: impl std::fmt::Display) -> Response<Body> {
@@ -363,9 +374,9 @@ impl Call<'_> {
 }
 
 fn configuration(record: &DatabaseRecord) -> Value {
-    json!({
-        "size_limit": record.size_limit_bytes,
-        "delete_protection": record.delete_protection,
-        "block_writes": record.block_writes,
+    json!(Configuration {
+        size_limit: record.size_limit_bytes,
+        delete_protection: record.delete_protection,
+        block_writes: record.block_writes,
     })
 }

@@ -3,7 +3,7 @@
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-use wallaby_host::DatabasesSummary;
+use wallaby_api::databases::DatabasesSummary;
 
 /// Adds the gauges of the cluster, and those of the node named `own_name`.
 pub(crate) fn register(registry: &mut Registry, summary: &DatabasesSummary, own_name: &str) {

@@ -9,12 +9,12 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use serde_json::{Value, json};
 
 use crate::encoding::date::timestamp;
 use crate::server::body::Body;
 use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
+use wallaby_api::databases::Replica;
 use wallaby_api::health::{
     Archive, Health, HealthStatus, PendingCheck, PerPromise, Problem, RecoveryWindow, Scrubs,
     StopVerdict,
@@ -81,16 +81,19 @@ pub(crate) fn of_database(health: &ClusterHealth, name: &str) -> &'static str {
 }
 
 /// The state of each replica of a named database.
-pub(crate) fn replicas(health: &ClusterHealth, record: &DatabaseRecord) -> Value {
+pub(crate) fn replicas(health: &ClusterHealth, record: &DatabaseRecord) -> Vec<Replica> {
     let replicas = record.nodes.iter().map(|node| {
         let states = health.replicas.get(node).zip(record.group);
-        let mut replica = match states.map(|(states, group)| states.get(&group)) {
-            Some(Some(status)) => json!(status),
-            Some(None) => json!({ "state": "asleep" }),
-            None => json!({ "state": "unknown" }),
+        let (state, reason) = match states.map(|(states, group)| states.get(&group)) {
+            Some(Some(status)) => (status.state.as_str(), status.reason.clone()),
+            Some(None) => ("asleep", None),
+            None => ("unknown", None),
         };
-        replica["node"] = json!(node);
-        replica
+        Replica {
+            state: state.to_owned(),
+            reason,
+            node: node.clone(),
+        }
     });
     replicas.collect()
 }
