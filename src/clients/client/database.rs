@@ -210,14 +210,7 @@ pub(crate) fn names(cluster: &Cluster) -> Result<Vec<String>, ClientError> {
 }
 
 fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
-    let mut json = match cluster.json(&path(name, "?replicas")?) {
-        // Release 0.4 does not know the parameter.
-        Err(ClientError::Rejected {
-            status: StatusCode::BAD_REQUEST,
-            ..
-        }) => fetch(cluster, name)?,
-        reply => reply?["database"].take(),
-    };
+    let mut json = cluster.json(&path(name, "?replicas")?)?["database"].take();
     let database: Database = cluster.decode(&json)?;
     let replicas: Vec<_> = database.replicas.iter().flatten().map(replica).collect();
     // Only the size needs a quorum. Without one, the operator most needs to see the nodes.
