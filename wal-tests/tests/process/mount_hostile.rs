@@ -10,7 +10,7 @@ use wal_tests::client::{Client, Snapshot};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 use wal_tests::seed::{Random, seed};
-use wallaby_mount_protocol::{LeaderMessage, MountMessage, Page, Submission, frame};
+use wallaby_mount_protocol::{MountMessage, Page, Submission, frame};
 
 use raw_mount::{RawMount, hello};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, create, execute, record, wait_asleep, wait_settled};
+use wal_tests::databases::{at, create, record, wait_asleep, wait_settled};
 use wal_tests::process::run;
 use wal_tests::raw;
 use wal_tests::third_party::copy;
@@ -13,7 +13,6 @@ use wal_tests::third_party::copy;
 use super::databases::{expect_rows, expect_rows_at, insert};
 use super::fixture::{self, assert_contains, kill_all, printed, start};
 use super::mistakes::command;
-use super::upgrade::unpack;
 use crate::health::{restart_with, set_flag};
 use crate::rebuild::make_leader;
 
