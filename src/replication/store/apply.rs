@@ -126,6 +126,7 @@ impl StateMachine {
     async fn apply_entry(&mut self, entry: Entry) -> io::Result<Applied> {
         let log_id = entry.log_id;
         let position = position_of(&log_id);
+        tracing::trace!(index = position.index, "applying an entry");
         // A committed entry that is not yet durable here is evidence that this node's disk is
         // slower than those of the quorum, so the wait is reported to the disk watch. A large
         // transaction is exempt: it puts more load on the leader's disk than on the others,

@@ -220,4 +220,5 @@ const ARCHIVE_OPTIONS: ArchiveOptions = ArchiveOptions {
 const LOG_FILTER: &str = "info,openraft=off,quinn=warn,quinn_proto=warn,rustls=warn,\
     wallaby_consensus::peers::snapshot_receiver=trace,wallaby_consensus::peers::snapshot_sender=trace,\
     wallaby_store::writer_thread=trace,wallaby_store::recovery=debug,\
+    wallaby_raft_log::log::store=trace,wallaby_store::apply=trace,\
     wallaby_store::commit=trace,wallaby_store::snapshot::spool=trace";

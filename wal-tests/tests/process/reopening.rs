@@ -27,11 +27,13 @@ const WAL_WRITE: Fault = Fault {
     after_release: false,
 };
 
-/// Log lines of the gate, the writer thread, the recorder and a task.
+/// Log lines of the gate, the writer thread, the recorder, a task, and the two tasks of Raft.
 const IN_GATE: &str = "waiting for the quorum";
 const ON_WRITER: &str = "published a commit";
 const ON_RECORDER: &str = "saving a checkpoint record";
 const IN_TASK: &str = "proposing a chunk";
+const IN_RAFT: &str = "appending entries";
+const IN_APPLY: &str = "applying an entry";
 
 #[track_caller]
 fn command(nodes: &FaultyCluster, node: usize, line: &str) {
@@ -42,7 +44,7 @@ fn command(nodes: &FaultyCluster, node: usize, line: &str) {
 fn panic_reopens_database() {
     for size in [1, 3] {
         let mut nodes = FaultyCluster::start(BINARY, size, &FLAGS);
-        for point in [IN_GATE, ON_WRITER, ON_RECORDER, IN_TASK] {
+        for point in [IN_GATE, ON_WRITER, ON_RECORDER, IN_TASK, IN_RAFT, IN_APPLY] {
             let leader = nodes.cluster.wait_leader();
             nodes.write_ok(leader);
             command(&nodes, leader, &format!("panic {point}"));

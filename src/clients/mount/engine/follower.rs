@@ -60,8 +60,8 @@ impl Follower {
     }
 
     pub(crate) const fn repair(&mut self) {
-        // A comparison in progress is not restarted. If it misses the corrupt page, the next read of
-        // that page reports it again.
+        // A comparison in progress is not restarted. If it misses the corrupt page, the next read
+        // of that page reports it again.
         self.needs_repair |= !matches!(self.stream, Stream::Requested | Stream::Comparison(_));
     }
 

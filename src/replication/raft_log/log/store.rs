@@ -258,6 +258,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        tracing::trace!("appending entries");
         let mut encoded = Vec::new();
         for entry in entries {
             let parts = encode(&entry).map_err(LogError::into_io)?;
