@@ -22,8 +22,7 @@ use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, fra
 use wallaby_wal::{DatabaseHash, PageCount, PageNumber, PageSize};
 
 use crate::capture::pending::PendingCommits;
-use crate::commit::gate::SpaceError;
-use crate::error::Error;
+use crate::error::{Error, FullReason};
 use crate::read::published::Published;
 use crate::read::snapshot::{DatabaseSnapshot, Source};
 use crate::read::wal_index::failed;
@@ -215,55 +214,6 @@ pub(super) struct Frames {
     /// The cause of the last `SQLITE_FULL`, which SQLite's own message omits. Kept after the
     /// transaction ends so that it can be reported to the client.
     pub(super) full_reason: Option<FullReason>,
-}
-
-/// Why the VFS failed a transaction with `SQLITE_FULL`. The message is meant for the client.
-///
-/// `Deferred`, `NoSpace` and `Rejected` mean that space is lacking now, so a retry may succeed.
-#[derive(Debug, thiserror::Error)]
-pub enum FullReason {
-    /// The transaction exceeds the size limit.
-    #[error(
-        "transaction too large: it changes more than {bytes_max} bytes of pages \
-         (--max-transaction-bytes) and was rolled back; split it into smaller transactions"
-    )]
-    TooLarge {
-        /// The limit, in bytes of WAL frames.
-        bytes_max: u64,
-    },
-    /// The transaction grows the database beyond [`Gate::size_limit`](crate::Gate::size_limit).
-    #[error(
-        "database is full: the transaction would exceed its size limit of {bytes_max} bytes, and \
-         was rolled back; delete rows, or have the size limit raised"
-    )]
-    SizeLimit {
-        /// The limit.
-        bytes_max: u64,
-    },
-    /// See [`Database::defer_above`](crate::Database::defer_above).
-    #[error("the transaction must wait for a checkpoint")]
-    Deferred,
-    /// A local file cannot grow.
-    #[error(
-        "no space for the {file} on the leader ({cause}): nothing was changed; free disk space \
-         on the leader and retry"
-    )]
-    NoSpace {
-        /// The kind of file: the spool file, the WAL or the WAL-index.
-        file: &'static str,
-        /// The error from the operating system or from SQLite.
-        cause: io::Error,
-    },
-    /// [`Gate::check_space`](crate::Gate::check_space) rejected the transaction.
-    #[error("{0}")]
-    Rejected(SpaceError),
-}
-
-impl FullReason {
-    pub(super) fn no_space(file: &'static str, cause: io::Error) -> Self {
-        tracing::warn!(error = %cause, "no space for the {file}");
-        Self::NoSpace { file, cause }
-    }
 }
 
 impl Frames {

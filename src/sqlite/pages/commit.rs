@@ -19,9 +19,9 @@ use wallaby_mutants::Bug;
 use wallaby_wal::{DatabaseHash, PageCount, PageHash};
 
 use crate::capture::pending::PendingCommits;
-use crate::capture::{Captured, Frames, FullReason, LastImages};
+use crate::capture::{Captured, Frames, LastImages};
 use crate::commit::gate::CommitDecision;
-use crate::error::Error;
+use crate::error::{Error, FullReason};
 use crate::inject::{self, Change, Pages};
 use crate::resources::heap::HeapLimitExemption;
 use crate::verification::page_hashes::PageHashes;

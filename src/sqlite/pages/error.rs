@@ -1,4 +1,4 @@
-//! The error type of this crate.
+//! The error types of this crate.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -187,3 +187,56 @@ pub enum OverlayError {
     #[error("frame {0} is not the recorded commit frame")]
     WrongCommit(u32),
 }
+
+/// Why the VFS failed a transaction with `SQLITE_FULL`. The message is meant for the client.
+///
+/// `Deferred`, `NoSpace` and `Rejected` mean that space is lacking now, so a retry may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum FullReason {
+    /// The transaction exceeds the size limit.
+    #[error(
+        "transaction too large: it changes more than {bytes_max} bytes of pages \
+         (--max-transaction-bytes) and was rolled back; split it into smaller transactions"
+    )]
+    TooLarge {
+        /// The limit, in bytes of WAL frames.
+        bytes_max: u64,
+    },
+    /// The transaction grows the database beyond [`Gate::size_limit`](crate::Gate::size_limit).
+    #[error(
+        "database is full: the transaction would exceed its size limit of {bytes_max} bytes, and \
+         was rolled back; delete rows, or have the size limit raised"
+    )]
+    SizeLimit {
+        /// The limit.
+        bytes_max: u64,
+    },
+    /// See [`Database::defer_above`](crate::Database::defer_above).
+    #[error("the transaction must wait for a checkpoint")]
+    Deferred,
+    /// A local file cannot grow.
+    #[error(
+        "no space for the {file} on the leader ({cause}): nothing was changed; free disk space \
+         on the leader and retry"
+    )]
+    NoSpace {
+        /// The kind of file: the spool file, the WAL or the WAL-index.
+        file: &'static str,
+        /// The error from the operating system or from SQLite.
+        cause: io::Error,
+    },
+    /// [`Gate::check_space`](crate::Gate::check_space) rejected the transaction.
+    #[error("{0}")]
+    Rejected(SpaceError),
+}
+
+impl FullReason {
+    pub(crate) fn no_space(file: &'static str, cause: io::Error) -> Self {
+        tracing::warn!(error = %cause, "no space for the {file}");
+        Self::NoSpace { file, cause }
+    }
+}
+
+/// A [`Gate`](crate::Gate)'s reason for rejecting a transaction for lack of disk space. The layer
+/// that implements the gate defines the concrete type, and the client receives its message.
+pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;

@@ -28,11 +28,10 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 use wallaby_wal::index;
 
-use crate::capture::FullReason;
 use crate::capture::workspace::Workspace;
 use crate::capture::workspace_file::{self, WorkspaceFile, with_workspace};
 use crate::commit::gate::Wait;
-use crate::error::Error;
+use crate::error::{Error, FullReason};
 use crate::read::image;
 use crate::verification::corruption::CorruptPage;
 use crate::verification::page_check::PageCheck;

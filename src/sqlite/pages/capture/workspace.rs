@@ -24,10 +24,10 @@ use wallaby_wal::{PageCount, PageHash, PageNumber, PageSize};
 
 use crate::capture::pending::{PendingCommit, PendingCommits};
 use crate::capture::private_index::PrivateIndex;
-use crate::capture::{CommitFrame, Frames, FullReason, LastImages, word};
+use crate::capture::{CommitFrame, Frames, LastImages, word};
 use crate::commit::gate::{CommitDecision, PendingDecision, Wait};
 use crate::commit::{self, Commit, CommitError, PANIC_IN_COMMIT};
-use crate::error::Error;
+use crate::error::{Error, FullReason};
 use crate::inject::page_order::pages_added;
 use crate::read::published::Published;
 use crate::read::snapshot::DatabaseSnapshot;

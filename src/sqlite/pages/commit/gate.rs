@@ -5,12 +5,8 @@ use std::time::Instant;
 use wallaby_wal::{PageCount, PageSize};
 
 use crate::capture::Captured;
-use crate::error::Error;
+use crate::error::{Error, SpaceError};
 use crate::read::snapshot::DatabaseSnapshot;
-
-/// A [`Gate`]'s reason for rejecting a transaction for lack of disk space. The layer that
-/// implements the gate defines the concrete type, and the client receives its message.
-pub type SpaceError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A hook inside xSync that proposes each commit to the quorum, and reports the decision.
 ///

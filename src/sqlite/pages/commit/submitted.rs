@@ -10,11 +10,11 @@ use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
 use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 use crate::capture::pending::PendingCommits;
-use crate::capture::{Frames, FullReason, LastImages};
+use crate::capture::{Frames, LastImages};
 use crate::commit::gate::CommitDecision;
 use crate::commit::submitted_header::{self, HEADER_BYTES, SubmittedHeaderError};
 use crate::commit::{Commit, CommitError};
-use crate::error::Error;
+use crate::error::{Error, FullReason};
 use crate::inject;
 use crate::inject::page_order::PageOrder;
 use crate::read::wal_index::failed;

@@ -11,10 +11,10 @@ use wallaby_mutants::Bug;
 use wallaby_wal::format::{frame_bytes, frame_offset};
 use wallaby_wal::{PageCount, PageHash, PageNumber, index};
 
-use crate::capture::FullReason;
 use crate::checkpoint::overlay::DurableOverlay;
 use crate::commit::gate::Gate;
 use crate::disk::calls::{DiskTarget, disk_call};
+use crate::error::FullReason;
 use crate::read::snapshot::Source;
 use crate::verification::corruption::{CorruptPage, PageLocation};
 use crate::verification::page_check::PageCheck;
