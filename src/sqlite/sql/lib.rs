@@ -16,7 +16,7 @@
 //! | `readers` | queries |
 //! | `session` | conditional steps, and the state that outlasts a request |
 //! | `statement` | runs one SQL text, and undoes it if it fails |
-//! | `results` | collects and stores the rows of a result |
+//! | `results` | the reply to a request; collects and stores its rows |
 //! | `guard` | the authorizer, limits, timeouts and cancellation |
 //! | `functions` | the functions and extensions that we add or replace |
 //! | `schema` | reads the schema, and checks changes to it |
@@ -76,6 +76,7 @@ pub use readers::{
 };
 pub use results::detached_rows::{DetachedRows, RowsLayout};
 pub use results::packed_rows::{PackedRows, ValueRef, decode_row};
+pub use results::reply::{Outcome, Reply, Rows, StatementResult};
 pub use schema::schema_log::{SchemaChange, SchemaChanges};
 pub use schema::schema_size::{SchemaTooLarge, schema_bytes_max};
 pub use session::control::{Boundary, Locking};
@@ -94,5 +95,5 @@ pub use text::normalize::{normalize, normalize_invalid};
 pub use text::splitter::split_statements;
 pub use text::syntax::{SyntaxChecker, SyntaxError};
 pub use text::tokens::{Token, Tokens, split_at_semicolons};
-pub use values::{Outcome, Parameter, Reply, RequestKind, Rows, Statement, StatementResult, Value};
+pub use values::{Parameter, RequestKind, Statement, Value};
 pub use writer::{BatchResult, Import, Member, SetupError, SqlCommit, Writer, WriterOptions};

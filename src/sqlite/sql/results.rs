@@ -1,6 +1,7 @@
-//! The rows of a result: collecting them, and storing them in memory or on disk.
+//! Replies and their rows: collecting the rows, and storing them in memory or on disk.
 
 pub(crate) mod detached_rows;
 pub(crate) mod packed_rows;
+pub(crate) mod reply;
 pub(crate) mod result_rows;
 pub(crate) mod result_space;

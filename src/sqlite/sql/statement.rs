@@ -43,6 +43,7 @@ use crate::guard::pragmas::{self, Flags};
 use crate::guard::wide_calls;
 use crate::raw::{self, Prepared};
 use crate::readers::linear;
+use crate::results::reply::{Outcome, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::results::result_space::ResultSpace;
 use crate::schema::alter_column::AlterColumn;
@@ -54,7 +55,7 @@ use crate::statement::counters::{ChangeCounters, CounterTracker};
 use crate::statement::settings::Settings;
 use crate::statistics::meter::{Meter, Running};
 use crate::text::tokens::{self, Keyword};
-use crate::values::{Outcome, RequestKind, Statement, StatementResult};
+use crate::values::{RequestKind, Statement};
 
 /// The replacement for `PRAGMA database_list`, which hides the server's file path from clients.
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";

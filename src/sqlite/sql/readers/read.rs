@@ -13,10 +13,10 @@ use super::{QueueFull, Readers, Source};
 use crate::guard::cancellation::CancelToken;
 use crate::program::{Paging, Program};
 use crate::readers::reader::Reader;
+use crate::results::reply::Reply;
 use crate::session::progress::{SessionState, Stop};
 use crate::session::step::{ErrorCode, StepError};
 use crate::statement::client_transaction::Savepoints;
-use crate::values::Reply;
 use crate::writer::SetupError;
 use wallaby_pages::CorruptPage;
 

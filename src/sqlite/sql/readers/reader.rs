@@ -15,12 +15,13 @@ use crate::readers::ReadersOptions;
 use crate::readers::linear::is_linear;
 use crate::readers::read_only;
 use crate::results::packed_rows::ValueRef;
+use crate::results::reply::Reply;
 use crate::schema::prepare;
 use crate::session::progress::{SessionState, Stop};
 use crate::session::run::{ConnectionKind, Run};
 use crate::statement::client_transaction::Savepoints;
 use crate::statement::{Executor, inspection};
-use crate::values::{Reply, RequestKind};
+use crate::values::RequestKind;
 use crate::writer::{SetupError, reject_request, run_texts, set_up};
 use wallaby_pages::{CorruptPage, HeapAccount, PageCheck};
 

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use wallaby_pages::SpillFile;
 
 use crate::results::packed_rows::{PackedRows, SpilledBlocks};
+use crate::results::reply::{Reply, StatementResult};
 use crate::session::step::{ErrorCode, StepError, StepOutcome};
-use crate::values::{Reply, StatementResult};
 
 /// The spilled rows of a reply.
 #[derive(Debug)]

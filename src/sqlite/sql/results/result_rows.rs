@@ -3,8 +3,8 @@
 use crate::failure::{Failure, RESULT_TOO_LARGE};
 use crate::raw::Prepared;
 use crate::results::packed_rows::{PackedRows, ValueRef};
+use crate::results::reply::{Rows, StatementResult};
 use crate::results::result_space::ResultSpace;
-use crate::values::{Rows, StatementResult};
 
 /// Processing a value takes about as long as processing this many bytes of text.
 const VALUE_WEIGHT: usize = 32;

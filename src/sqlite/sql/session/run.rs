@@ -15,13 +15,14 @@ use crate::failure::{Failure, check_space};
 use crate::guard::authorizer::Mode;
 use crate::guard::pragmas::{Flags, assignment};
 use crate::program::{Access, Paging, Segment};
+use crate::results::reply::{Outcome, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::results::result_space::ResultSpace;
 use crate::schema::dropped_tables::Unenforced;
 use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
 use crate::text::tokens::{self, Keyword};
-use crate::values::{Outcome, RequestKind, Statement, StatementResult};
+use crate::values::{RequestKind, Statement};
 
 /// The kind of connection that runs a segment.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -22,13 +22,14 @@ use crate::functions;
 use crate::guard::authorizer::Mode;
 use crate::guard::patterns::{self, Lengths};
 use crate::raw::Prepared;
+use crate::results::reply::StatementResult;
 use crate::results::result_rows::{self, RowFormat};
 use crate::results::result_space::ResultSpace;
 use crate::statement::control::ParsedSchema;
 use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::statement::parameters;
 use crate::text::tokens::Keyword;
-use crate::values::{Statement, StatementResult};
+use crate::values::Statement;
 
 /// How the changes of a statement can be taken back.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

@@ -8,13 +8,14 @@ use super::{Executor, Scope, SubStatement, schema_check};
 use crate::failure::{Failure, NO_SPACE};
 use crate::guard::authorizer::Mode;
 use crate::raw::Prepared;
+use crate::results::reply::StatementResult;
 use crate::results::result_space::ResultSpace;
 use crate::schema::strings;
 use crate::schema::{schema_size, shadow_dependents};
 use crate::statement::control::ParsedSchema;
 use crate::statement::vacuum;
 use crate::text::tokens::{Keyword, Token, Tokens};
-use crate::values::{RequestKind, Statement, StatementResult};
+use crate::values::{RequestKind, Statement};
 
 impl Executor {
     /// Discards a parsed schema that may be wrong, and applies the current capture setting. No

@@ -9,10 +9,10 @@ use rusqlite::{Connection, ffi};
 use crate::failure::Failure;
 use crate::guard::authorizer::SavepointAction;
 use crate::guard::denial::Denial;
+use crate::results::reply::{Outcome, StatementResult};
 use crate::schema::dropped_tables::DeferredKeys;
 use crate::statement::control::Control;
 use crate::statement::counters::{ChangeCounters, CounterTracker};
-use crate::values::{Outcome, StatementResult};
 
 /// The error for each statement of a transaction that its request left open.
 const LEFT_OPEN: &str = "rolled back, because the request left its transaction open: explicit \

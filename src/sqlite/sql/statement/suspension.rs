@@ -7,9 +7,10 @@ use rusqlite::{Connection, ffi};
 use super::Executor;
 use crate::failure::Failure;
 use crate::guard::authorizer::Mode;
+use crate::results::reply::Outcome;
 use crate::results::result_rows::{self, RowFormat};
 use crate::results::result_space::ResultSpace;
-use crate::values::{Outcome, RequestKind};
+use crate::values::RequestKind;
 
 /// Returns the next page of the suspended query.
 pub(crate) fn resume(

@@ -5,11 +5,11 @@ use rusqlite::{Connection, ffi};
 use super::{Executor, Scope};
 use crate::failure::Failure;
 use crate::guard::authorizer::{Mode, SavepointAction};
+use crate::results::reply::Outcome;
 use crate::session::control::BeginMode;
 use crate::session::progress::SessionState;
 use crate::statement::client_transaction::Savepoints;
 use crate::text::tokens::Keyword;
-use crate::values::Outcome;
 
 /// The error for COMMIT or ROLLBACK in a request with `transaction`.
 const EXPLICIT_END: &str = "the `transaction` parameter ends the transaction automatically: remove \

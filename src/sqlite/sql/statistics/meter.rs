@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Statistics;
+use crate::results::reply::StatementResult;
 use crate::session::progress::Fallback;
 use crate::text::normalize::{self, normalize, normalize_invalid};
-use crate::values::StatementResult;
 
 /// A normalized text. It is cached with its prepared statement.
 #[derive(Clone, Debug)]

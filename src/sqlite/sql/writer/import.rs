@@ -18,12 +18,13 @@ use crate::guard::patterns::Lengths;
 use crate::load::script::{Script, Summary, has_strict_quotes};
 use crate::load::tables::Tables;
 use crate::load::violations::Violations;
+use crate::results::reply::{Outcome, Reply, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::schema::{schema_size, shadow_dependents};
 use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
 use crate::text::tokens::{self, Keyword};
-use crate::values::{Outcome, Reply, RequestKind, Statement, StatementResult};
+use crate::values::{RequestKind, Statement};
 
 /// The content that a load adds to the database.
 #[derive(Debug)]

@@ -8,11 +8,11 @@ use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
+use crate::results::reply::{Outcome, Reply, StatementResult};
 use crate::statement::settings::RequestPragmas;
 use crate::statement::{Executor, TextPosition};
 use crate::text::splitter::split_statements;
 use crate::text::tokens::{self, Keyword, Token, Tokens};
-use crate::values::{Outcome, Reply, StatementResult};
 
 /// One run of a request of rqlite's API.
 pub(super) struct RequestRun<'a> {

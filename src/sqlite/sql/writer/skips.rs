@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
+use crate::results::reply::{Outcome, Reply};
 use crate::session::run::AbortedSteps;
 use crate::session::step::StepOutcome;
 use crate::statement::counters::ChangeCounters;
-use crate::values::{Outcome, Reply};
 
 /// The work to skip after one abort, with its recorded results.
 pub(super) enum Skip {

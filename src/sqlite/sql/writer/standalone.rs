@@ -13,10 +13,11 @@ use crate::guard::authorizer::Mode;
 use crate::guard::cancellation::{CancelToken, Transition};
 use crate::guard::run_time::time_limit_exceeded;
 use crate::program::{Program, RqliteProgram};
+use crate::results::reply::{Outcome, Reply, StatementResult};
 use crate::statement::counters::CounterTracker;
 use crate::statement::{parameters, temporary};
 use crate::text::tokens::{self, Keyword};
-use crate::values::{Outcome, Reply, Statement, StatementResult};
+use crate::values::Statement;
 use wallaby_pages::CommitDecision;
 
 impl Writer {

@@ -6,10 +6,10 @@ use super::skips::Skip;
 use super::temporary_loss;
 use crate::failure::Failure;
 use crate::program::Segment;
+use crate::results::reply::Reply;
 use crate::session::progress::Stop;
 use crate::session::run::{AbortedSteps, ConnectionKind, Run};
 use crate::statement::Executor;
-use crate::values::Reply;
 
 /// Like [`super::RequestRun::run`]. If the steps aborted an earlier run of the batch, only those
 /// before `aborted` run again.
