@@ -579,6 +579,8 @@ pub(super) const MAGIC: [u8; 8] = [0x89, b'W', b'A', b'L', b'L', b'D', 0x0a, 0x1
 /// The maximum total size, in bytes, of the page images in a single-chunk batch, or in a chunk
 /// with patches.
 pub const IMAGE_BYTES_MAX: usize = 32 << 20;
+/// The fastest positive level, because compression on the leader adds to commit latency.
+pub(super) const ZSTD_LEVEL: i32 = 1;
 /// The latest delta format version.
 pub const VERSION: u32 = 4;
 /// The first version in which a multi-chunk batch may have patches.

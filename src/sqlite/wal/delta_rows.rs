@@ -3,8 +3,7 @@
 //! The section starts with the length of its content, in 4 little-endian bytes. The content follows
 //! as it is, or as one Zstandard frame if that is shorter.
 
-use super::delta::IMAGE_BYTES_MAX;
-use super::delta_writer::ZSTD_LEVEL;
+use super::delta::{IMAGE_BYTES_MAX, ZSTD_LEVEL};
 
 /// Encodes a section.
 ///

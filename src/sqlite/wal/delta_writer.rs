@@ -9,7 +9,7 @@ use zstd::bulk::Compressor;
 use super::delta::{
     Chunk, DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding,
     FLAG_BASE, HEADER_BYTES, MAGIC, VERSION_WITH_CHUNK_PATCHES, VERSION_WITH_ROWS,
-    VERSION_WITHOUT_ROWS, check_header, header_checksum,
+    VERSION_WITHOUT_ROWS, ZSTD_LEVEL, check_header, header_checksum,
 };
 use super::delta_rows;
 use super::leb128;
@@ -258,9 +258,6 @@ fn put_header(bytes: &mut Vec<u8>, version: u32, header: &DeltaHeader) {
     bytes.extend_from_slice(&header.chunk.number.to_le_bytes());
     bytes.extend_from_slice(&header.chunk.of.to_le_bytes());
 }
-
-/// The fastest positive level, because compression on the leader adds to commit latency.
-pub(super) const ZSTD_LEVEL: i32 = 1;
 
 #[cfg(test)]
 mod tests {
