@@ -53,6 +53,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use openraft::EntryPayload;
 
+pub use super::fields::CodecError;
 use super::fields::FieldReader;
 use super::types::{
     Entry, LeaderId, LogId, Member, Membership, Payload, Role, StoredMembership, Vote,
@@ -76,41 +77,6 @@ const ROLE_LEAVING: u8 = 2;
 const KIND_BLANK: u8 = 0;
 const KIND_PAYLOAD: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
-
-/// An encoding or decoding error.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub enum CodecError {
-    /// The input ends inside the field at `offset`.
-    #[error("{what}: truncated in the field at offset {offset}")]
-    Truncated {
-        /// Name of the format.
-        what: &'static str,
-        /// Byte offset of the field.
-        offset: usize,
-    },
-    /// The field at `offset` has a value that the encoder never writes.
-    #[error("{what}: invalid value at offset {offset}")]
-    Invalid {
-        /// Name of the format.
-        what: &'static str,
-        /// Byte offset of the field.
-        offset: usize,
-    },
-    /// The input was written by a newer version of Wallaby.
-    #[error("{what}: version {version} is not supported by this program")]
-    Unsupported {
-        /// Name of the format.
-        what: &'static str,
-        /// The version found.
-        version: u32,
-    },
-    /// The entry exceeds the 32-bit length field or the log's entry size limit.
-    #[error("an entry of {bytes} bytes is too large")]
-    TooLarge {
-        /// Size in bytes.
-        bytes: usize,
-    },
-}
 
 /// Appends an encoded log id to `out`.
 pub fn encode_log_id(log_id: &LogId, out: &mut Vec<u8>) {

@@ -1,6 +1,39 @@
 //! A bounds-checked reader of little-endian fields.
 
-use super::codec::CodecError;
+/// An encoding or decoding error.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum CodecError {
+    /// The input ends inside the field at `offset`.
+    #[error("{what}: truncated in the field at offset {offset}")]
+    Truncated {
+        /// Name of the format.
+        what: &'static str,
+        /// Byte offset of the field.
+        offset: usize,
+    },
+    /// The field at `offset` has a value that the encoder never writes.
+    #[error("{what}: invalid value at offset {offset}")]
+    Invalid {
+        /// Name of the format.
+        what: &'static str,
+        /// Byte offset of the field.
+        offset: usize,
+    },
+    /// The input was written by a newer version of Wallaby.
+    #[error("{what}: version {version} is not supported by this program")]
+    Unsupported {
+        /// Name of the format.
+        what: &'static str,
+        /// The version found.
+        version: u32,
+    },
+    /// The entry exceeds the 32-bit length field or the log's entry size limit.
+    #[error("an entry of {bytes} bytes is too large")]
+    TooLarge {
+        /// Size in bytes.
+        bytes: usize,
+    },
+}
 
 /// A cursor over a byte slice.
 pub(super) struct FieldReader<'a> {

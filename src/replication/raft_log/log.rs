@@ -11,7 +11,7 @@
 //! | `format` | encoding of segment headers, batches and records |
 //! | `segment` | creating, preallocating, appending to and reading one segment file |
 //! | `table` | in-memory index of entry locations and commit times, and cache of recent entries |
-//! | `recover`, `replay` | crash recovery: the decision table, and replay of the segments |
+//! | `recover`, `replay`, `decision_table` | crash recovery: replay of segments, and its rules |
 //! | `corruption` | finding and discarding corrupt segments before the last one |
 //! | `queue` | submissions that are not yet written |
 //! | `writer`, `sync_times` | the log writer thread, and the timing of its recent batches |
@@ -23,6 +23,7 @@
 //! may have dropped the dirty pages after the first failure.
 
 mod corruption;
+mod decision_table;
 mod error;
 mod files;
 mod format;
@@ -49,10 +50,10 @@ use queue::LogQueue;
 use writer::WriterHandle;
 
 pub use corruption::{CorruptPrefix, CorruptSegment, LogScrub};
+pub use decision_table::RecoveryAction;
 pub use error::{Corruption, LogError};
 pub use files::{File, Files, RealFiles};
 pub use format::{SegmentHeaderError, VERSION};
-pub use recover::RecoveryAction;
 pub use scanner::{ChecksumStatus, LogRecord, SegmentInfo, SegmentItem, SegmentScanner};
 pub use segment::SegmentName;
 pub use table::INDEX_ENTRY_BYTES;

@@ -13,8 +13,7 @@ use wallaby_wal::Position;
 
 use super::format::{BATCH_HEADER_BYTES, BatchHeader, HEADER_BYTES, SegmentHeader};
 use super::queue::LogQueue;
-use super::recover::directory;
-use super::segment::{Segment, SegmentFile, SegmentName};
+use super::segment::{Segment, SegmentFile, SegmentName, directory};
 use super::{Corruption, Files, Log, LogError};
 use crate::types::{LogId, position_of};
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use wallaby_mutants::Bug;
 
+use super::decision_table::{Content, Durability, NextSegment, RecoveryAction, recovery_action};
 use super::files::Files;
 use super::format::{
     BATCH_HEADER_BYTES, BatchHeader, HEADER_BYTES, RawRecord, RecordSummary, SegmentHeader,
     SegmentHeaderError, SegmentId,
 };
-use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_action};
 use super::segment::{Segment, SegmentFile, SegmentName};
 use super::table::{Location, Table};
 use super::{Corruption, LogError, LogIdentity, LogOptions};

@@ -8,11 +8,11 @@ use openraft::EntryPayload;
 use wallaby_wal::Position;
 
 use super::LogIdentity;
+use super::decision_table::{Content, Durability, NextSegment, RecoveryAction, recovery_action};
 use super::format::{
     BATCH_HEADER_BYTES, BatchHeader, HEADER_BYTES, RawRecord, RecordSummary, SegmentHeader,
     SegmentHeaderError, SegmentId,
 };
-use super::recover::{Content, Durability, NextSegment, RecoveryAction, recovery_action};
 use super::replay::{check_next_segment, read_batch};
 use crate::codec::{CodecError, decode_entry};
 use crate::types::{StoredMembership, Vote, position_of};

@@ -316,6 +316,14 @@ pub(super) fn remove_purged(
     Ok(())
 }
 
+pub(super) fn directory(action: &'static str, files: &dyn Files, source: io::Error) -> LogError {
+    LogError::Io {
+        action,
+        file: files.path(""),
+        source,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::SegmentName;
