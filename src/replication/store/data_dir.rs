@@ -6,6 +6,7 @@
 pub mod identity;
 pub mod member_list;
 pub mod scratch;
+pub(crate) mod text_file;
 pub mod upload;
 
 use std::fs;
@@ -15,7 +16,6 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::data_dir::identity::Identity;
-use crate::recovery::rebuild;
 use crate::settings;
 use wallaby_pages::StartLock;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig, check};
@@ -161,7 +161,7 @@ fn rescued_copies(dir: &Path) -> impl Iterator<Item = PathBuf> {
 /// `Configuration` if `dir` contains a copy that was rescued from any other cluster.
 pub fn expect_no_foreign_copy(dir: &Path, joined: Option<ClusterId>) -> Result<(), Error> {
     // A rebuilding node returns to its own peers, whose ID a manual recovery may have changed.
-    if joined.is_some() && dir.join(rebuild::PLAN_FILE).exists() {
+    if joined.is_some() && dir.join(PLAN_FILE).exists() {
         return Ok(());
     }
     let is_foreign =
@@ -197,6 +197,8 @@ pub(crate) fn is_used(path: &Path) -> Result<bool, Error> {
 /// its named replicas.
 pub const REJOINED: &str = "rejoined";
 const AUTH_ENABLED: &str = "auth-enabled";
+/// The plan of a rebuild that is in progress.
+pub(crate) const PLAN_FILE: &str = "rebuild";
 const RESCUED: &str = "rescued-";
 
 /// The files that a node creates first, plus rqlite's `raft.db`: an operator who starts a node in

@@ -14,7 +14,7 @@ use std::time::UNIX_EPOCH;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::recovery::rebuild;
+use crate::data_dir::{PLAN_FILE, text_file};
 use wallaby_raft_log::Membership;
 use wallaby_runtime::error::Error;
 
@@ -30,7 +30,7 @@ pub struct MemberList {
 impl MemberList {
     /// Reads the list. The file is only a hint, so an error is logged and yields an empty list.
     pub fn load(dir: &Path) -> Self {
-        let text = match rebuild::load(dir, FILE) {
+        let text = match text_file::load(dir, FILE) {
             Ok(text) => text.unwrap_or_default(),
             Err(error) => {
                 tracing::warn!(%error, "failed to read the list of cluster members");
@@ -54,7 +54,7 @@ impl MemberList {
     /// Whether the file exists, and has the right checksum.
     #[must_use]
     pub fn is_intact(dir: &Path) -> bool {
-        matches!(rebuild::load(dir, FILE), Ok(Some(_)))
+        matches!(text_file::load(dir, FILE), Ok(Some(_)))
     }
 
     /// Atomically replaces the list.
@@ -72,14 +72,14 @@ impl MemberList {
         if let Some(fingerprint) = fingerprint(dir) {
             text += &format!("directory {fingerprint}\n");
         }
-        rebuild::save(dir, FILE, text)
+        text_file::save(dir, FILE, text)
     }
 }
 
 /// Whether the node in `dir` has been a member of a cluster, and so can find its peers by itself.
 #[must_use]
 pub fn has_joined(dir: &Path) -> bool {
-    !MemberList::load(dir).addrs.is_empty() || dir.join(rebuild::PLAN_FILE).exists()
+    !MemberList::load(dir).addrs.is_empty() || dir.join(PLAN_FILE).exists()
 }
 
 /// A value that survives renaming the directory or mounting its volume elsewhere, but not copying

@@ -31,8 +31,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::data_dir::identity::{Identity, random_u64, write_durably};
+use crate::data_dir::identity::{Identity, random_u64};
 use crate::data_dir::member_list::MemberList;
+use crate::data_dir::{PLAN_FILE, text_file};
 use crate::recovery::is_log_lost;
 use wallaby_raft_log::log::LogError;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
@@ -131,7 +132,7 @@ pub fn describe(corruption: &Error) -> String {
 ///
 /// Fails like [`begin`], or with `Corrupt` if the `rebuild` file is invalid.
 pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Error> {
-    let Some(lines) = load(&options.data_dir, PLAN_FILE)? else {
+    let Some(lines) = text_file::load(&options.data_dir, PLAN_FILE)? else {
         return Ok(());
     };
     if let Some(reason) = lines.strip_prefix("wanted ") {
@@ -156,13 +157,13 @@ pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Err
 /// Schedules a rebuild for the next start.
 pub fn schedule(dir: &Path, reason: &str) -> Result<(), Error> {
     let reason = reason.replace(|c: char| c.is_control(), " ");
-    blocking_in_place(|| save(dir, PLAN_FILE, format!("wanted {reason}\n")))
+    blocking_in_place(|| text_file::save(dir, PLAN_FILE, format!("wanted {reason}\n")))
 }
 
 /// Removes the plan once the node is a member again. A newly scheduled rebuild is kept.
 pub fn finish(dir: &Path) {
     let is_scheduled = |lines: &String| lines.starts_with("wanted ");
-    if load(dir, PLAN_FILE)
+    if text_file::load(dir, PLAN_FILE)
         .ok()
         .flatten()
         .as_ref()
@@ -186,7 +187,7 @@ pub fn peers_file(name: &str, raft_addr: &str) -> String {
 /// Where the old files are, if the node is being rebuilt and has not received a database yet.
 #[must_use]
 pub fn quarantine(dir: &Path) -> Option<PathBuf> {
-    let plan = RebuildPlan::parse(&load(dir, PLAN_FILE).ok()??)?;
+    let plan = RebuildPlan::parse(&text_file::load(dir, PLAN_FILE).ok()??)?;
     let has_database = dir
         .join(wallaby_pages::CheckpointRecord::FILE_NAME)
         .exists();
@@ -292,7 +293,7 @@ impl RebuildPlan {
         for peer in &self.peers {
             text += &format!("peer {peer}\n");
         }
-        save(dir, PLAN_FILE, text)
+        text_file::save(dir, PLAN_FILE, text)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -319,45 +320,6 @@ impl RebuildPlan {
     }
 }
 
-/// Atomically writes `text` and its checksum to the `members` or `rebuild` file.
-pub(crate) fn save(dir: &Path, name: &str, mut text: String) -> Result<(), Error> {
-    text += &format!("{:08x}\n", crc32fast::hash(text.as_bytes()));
-    write_durably(dir, name, text.as_bytes())
-}
-
-/// Reads and verifies a file written by [`save`]. Returns `None` if it does not exist.
-pub(crate) fn load(dir: &Path, name: &str) -> Result<Option<String>, Error> {
-    let path = dir.join(name);
-    let corrupt = |what: &str| Error::Corrupt {
-        what: what.to_owned(),
-        file: path.clone(),
-        advice: wallaby_runtime::error::REBUILD,
-    };
-    let length = match fs::metadata(&path) {
-        Ok(metadata) => metadata.len(),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io(format!("inspect {}", path.display()))(error)),
-    };
-    if length > BYTES_MAX {
-        return Err(corrupt("file is too large"));
-    }
-    let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
-    let text = String::from_utf8(bytes).map_err(|_| corrupt("file is not valid UTF-8"))?;
-    let lines = text.strip_suffix('\n').unwrap_or_default();
-    let (lines, sum) = lines.rsplit_once('\n').unwrap_or(("", lines));
-    let lines = if lines.is_empty() {
-        String::new()
-    } else {
-        format!("{lines}\n")
-    };
-    let is_valid = u32::from_str_radix(sum, 16) == Ok(crc32fast::hash(lines.as_bytes()));
-    if !is_valid || sum.len() != 8 {
-        return Err(corrupt("checksum mismatch"));
-    }
-    Ok(Some(lines))
-}
-
-pub(crate) const PLAN_FILE: &str = "rebuild";
 /// The durable state that a rebuild moves aside.
 const QUARANTINED_FILES: [&str; 13] = [
     "log",
@@ -374,8 +336,6 @@ const QUARANTINED_FILES: [&str; 13] = [
     crate::repair::scrub_files::SCRUBBED,
     crate::repair::scrub_files::NEEDS_REPAIR,
 ];
-/// Far larger than the member list of any cluster.
-const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -395,7 +355,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("wallaby-orders-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         example().save(&dir).unwrap();
-        let read = load(&dir, PLAN_FILE).unwrap().unwrap();
+        let read = text_file::load(&dir, PLAN_FILE).unwrap().unwrap();
         assert_eq!(RebuildPlan::parse(&read), Some(example()));
         let path = dir.join(PLAN_FILE);
         let bytes = fs::read(&path).unwrap();
@@ -404,7 +364,7 @@ mod tests {
             corrupted[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &corrupted).unwrap();
             // The checksum is parsed case-insensitively, so some bit flips are harmless.
-            let read = load(&dir, PLAN_FILE).ok().flatten();
+            let read = text_file::load(&dir, PLAN_FILE).ok().flatten();
             assert!(
                 read.is_none_or(|lines| lines == read_lines(&bytes)),
                 "bit {bit}"
@@ -412,7 +372,7 @@ mod tests {
         }
         for length in 0..bytes.len() {
             fs::write(&path, &bytes[..length]).unwrap();
-            assert!(load(&dir, PLAN_FILE).is_err(), "{length} bytes");
+            assert!(text_file::load(&dir, PLAN_FILE).is_err(), "{length} bytes");
         }
         fs::remove_dir_all(&dir).unwrap();
     }
