@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `prepare`, `offline` | takes the data directory; recovers it without starting anything |
 //! | `open`, `assemble` | finds the cluster, builds a replica, and starts its tasks |
-//! | `state`, `supervisor` | holds the replica; reopens it |
+//! | `state`, `supervisor` | holds the replica; launches and reopens it |
 //! | `handler` | serves the requests of peers |
 
 mod assemble;

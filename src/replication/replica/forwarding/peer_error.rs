@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::forwarding::stream::MalformedFrame;
 use wallaby_runtime::peers::call::Rejection;
 use wallaby_runtime::requests::RequestError;
 use wallaby_transport::TransportError;
@@ -26,3 +25,8 @@ pub(crate) enum PeerError {
     #[error("cannot read the upload file: {0}")]
     UploadRead(RequestError),
 }
+
+/// The lengths in a frame's table do not match the frame.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("malformed frame of forwarded writes: the table does not match the frame length")]
+pub(crate) struct MalformedFrame;

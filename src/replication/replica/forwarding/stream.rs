@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::yield_now;
 
-use crate::forwarding::peer_error::PeerError;
+use crate::forwarding::peer_error::{MalformedFrame, PeerError};
 use wallaby_runtime::auth::client::ClientKey;
 use wallaby_runtime::peers::call::{Call, CallError, open, receive as decode_response};
 use wallaby_runtime::request;
@@ -45,11 +45,6 @@ request!(ForwardStream, Data, ForwardStream);
 /// A write's number and its request or reply body. An item without a body cancels the write.
 pub(crate) type Item = (u64, Option<Bytes>);
 type ReplySender = oneshot::Sender<Result<Bytes, TransportError>>;
-
-/// The lengths in a frame's table do not match the frame.
-#[derive(Debug, Eq, PartialEq, thiserror::Error)]
-#[error("malformed frame of forwarded writes: the table does not match the frame length")]
-pub(crate) struct MalformedFrame;
 
 /// Forwards writes to the current leader.
 pub(crate) struct WriteForwarder {

@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use super::handler::PeerHandler;
+use super::Slot;
 use super::state::SlotState;
-use super::{Slot, supervisor};
 use crate::instance::Replica;
 use wallaby_consensus::cluster::relocation;
 use wallaby_consensus::members::membership::BootstrapAction;
@@ -16,68 +15,7 @@ use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::expect_no_foreign_copy;
 use wallaby_store::disk::space::BlockedOperation;
 use wallaby_store::recovery::{Recovered, recover};
-use wallaby_transport::BoxFuture;
 use wallaby_wal::ClusterId;
-
-impl Slot {
-    /// Opens the replica. If it must first find its cluster or wait for disk space, that continues
-    /// in the background, and requests fail with `NotReady` meanwhile. Call this once, and
-    /// [`Self::close`] afterwards even if it fails.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
-    pub fn open(self: &Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
-        let slot = Arc::clone(self);
-        let opened = self.tasks.run("open", async move {
-            let raft_id = slot.membership.raft_id();
-            let endpoint = &slot.endpoint;
-            relocation::check_original_stopped(&slot.node, &slot.options, raft_id, endpoint)
-                .await?;
-            let assigned = slot.membership.cluster();
-            endpoint.serve(Arc::new(PeerHandler(Arc::clone(&slot))));
-            launch(&slot, assigned).await
-        });
-        Box::pin(async {
-            opened
-                .await
-                .map_err(|error| Error::Raft(error.to_string()))?
-        })
-    }
-}
-
-/// Opens the replica now, or in the background if the node must wait for a cluster or for disk
-/// space.
-async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Error> {
-    let recovered = match assigned {
-        Some(cluster) => Some(recover_files(slot, cluster).await),
-        None => None,
-    };
-    let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
-    let me = &slot.membership.member.raft_addr;
-    if !waits && (slot.membership.search.is_alone(me) || assigned.is_some()) {
-        let opened = open_replica(slot, recovered.transpose()?).await?;
-        let supervise = supervisor::run(Arc::clone(slot), opened);
-        slot.tasks.spawn("supervise", supervise);
-        return Ok(());
-    }
-    let tasks = &slot.tasks;
-    let slot = Arc::clone(slot);
-    tasks.spawn("open", async move {
-        let opening = async {
-            let recovered = match assigned {
-                Some(cluster) => Some(recover_when_space_available(&slot, cluster).await?),
-                None => None,
-            };
-            open_replica(&slot, recovered).await
-        };
-        match opening.await {
-            Ok(opened) => supervisor::run(slot, opened).await,
-            Err(error) => slot.health.fail(error.to_string()),
-        }
-    });
-    Ok(())
-}
 
 /// Finds the cluster, runs recovery if it has not run yet, starts Raft, and fills the slot.
 pub(super) async fn open_replica(

@@ -1,4 +1,4 @@
-//! Reopens a replica that has failed, which is equivalent to a crash and a restart.
+//! Launches a replica, and reopens it if it fails, which is equivalent to a crash and a restart.
 //!
 //! The failed replica is closed without writing to the database. Once its threads, tasks and
 //! connections have ended, the same recovery runs as at startup, and builds a new replica from the
@@ -8,15 +8,79 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Slot;
+use super::handler::PeerHandler;
 use super::open::{open_replica, recover_files, recover_when_space_available};
 use super::state::SlotState;
 use crate::instance::Replica;
+use wallaby_consensus::cluster::relocation;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_store::disk::space::BlockedOperation;
+use wallaby_transport::BoxFuture;
+use wallaby_wal::ClusterId;
+
+impl Slot {
+    /// Opens the replica. If it must first find its cluster or wait for disk space, that continues
+    /// in the background, and requests fail with `NotReady` meanwhile. Call this once, and
+    /// [`Self::close`] afterwards even if it fails.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
+    pub fn open(self: &Arc<Self>) -> BoxFuture<'static, Result<(), Error>> {
+        let slot = Arc::clone(self);
+        let opened = self.tasks.run("open", async move {
+            let raft_id = slot.membership.raft_id();
+            let endpoint = &slot.endpoint;
+            relocation::check_original_stopped(&slot.node, &slot.options, raft_id, endpoint)
+                .await?;
+            let assigned = slot.membership.cluster();
+            endpoint.serve(Arc::new(PeerHandler(Arc::clone(&slot))));
+            launch(&slot, assigned).await
+        });
+        Box::pin(async {
+            opened
+                .await
+                .map_err(|error| Error::Raft(error.to_string()))?
+        })
+    }
+}
+
+/// Opens the replica now, or in the background if the node must wait for a cluster or for disk
+/// space.
+async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Error> {
+    let recovered = match assigned {
+        Some(cluster) => Some(recover_files(slot, cluster).await),
+        None => None,
+    };
+    let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
+    let me = &slot.membership.member.raft_addr;
+    if !waits && (slot.membership.search.is_alone(me) || assigned.is_some()) {
+        let opened = open_replica(slot, recovered.transpose()?).await?;
+        let supervise = run(Arc::clone(slot), opened);
+        slot.tasks.spawn("supervise", supervise);
+        return Ok(());
+    }
+    let tasks = &slot.tasks;
+    let slot = Arc::clone(slot);
+    tasks.spawn("open", async move {
+        let opening = async {
+            let recovered = match assigned {
+                Some(cluster) => Some(recover_when_space_available(&slot, cluster).await?),
+                None => None,
+            };
+            open_replica(&slot, recovered).await
+        };
+        match opening.await {
+            Ok(opened) => run(slot, opened).await,
+            Err(error) => slot.health.fail(error.to_string()),
+        }
+    });
+    Ok(())
+}
 
 /// Reopens the replica whenever it fails, until the slot fails.
-pub(super) async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
+async fn run(slot: Arc<Slot>, mut opened: Arc<Replica>) {
     let mut backoff = Duration::ZERO;
     loop {
         let health = Arc::clone(&opened.env.health);
