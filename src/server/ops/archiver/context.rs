@@ -1,16 +1,16 @@
 //! The settings, the errors and the shared state of one archiver.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use wallaby_archive::{ClusterName, Retention, State, Store, TimelineId};
+use wallaby_archive::{ClusterName, Mark, Retention, State, Store, TimelineId};
 
-use super::marks::Findings;
 use super::policy::Policy;
 use wallaby_replica::{Database, SnapshotReader};
-use wallaby_runtime::health::checks::Check;
+use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::requests::RequestError;
 
 /// The archiver's settings.
@@ -73,6 +73,17 @@ pub(super) struct Progress {
     pub(super) is_snapshot_own: bool,
     /// The number of acknowledged defects. A change triggers an audit.
     pub(super) acknowledged: usize,
+}
+
+/// What decides the check `archive_verification`.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Empty unless this node leads the default database, and writes the default timeline.
+    pub(super) marks: BTreeSet<Mark>,
+    /// Whether an operator has selected the timeline that this node writes.
+    pub(super) is_selected: bool,
+    /// The problem of this archiver's last verification.
+    pub(super) own: Option<Problem>,
 }
 
 impl Context {

@@ -1,23 +1,10 @@
 //! The archive's [marks](Mark) as the leader of the default database knows them, and the checks
 //! that they fail.
 
-use std::collections::BTreeSet;
-
 use wallaby_archive::{Mark, TimelineTree, timestamp};
 
-use super::context::{ArchiveError, Context};
+use super::context::{ArchiveError, Context, Findings};
 use wallaby_runtime::health::checks::{Check, Problem};
-
-/// What decides the check `archive_verification`.
-#[derive(Default)]
-pub(super) struct Findings {
-    /// Empty unless this node leads the default database, and writes the default timeline.
-    pub(super) marks: BTreeSet<Mark>,
-    /// Whether an operator has selected the timeline that this node writes.
-    pub(super) is_selected: bool,
-    /// The problem of this archiver's last verification.
-    pub(super) own: Option<Problem>,
-}
 
 impl Context {
     /// Changes the findings, and reports the check.
