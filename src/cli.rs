@@ -13,6 +13,7 @@ mod compared_settings;
 mod completions;
 mod config;
 mod config_error;
+mod config_file;
 mod databases_flags;
 mod demo;
 mod discovery_flags;
@@ -71,10 +72,13 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Some(hint) = usage_hint::explain(&arguments::without_json(&arguments), &definition) {
         return usage_error(&hint);
     }
-    let normalised = match arguments::normalise(arguments, &definition) {
+    let mut normalised = match arguments::normalise(arguments, &definition) {
         Ok(normalised) => normalised,
         Err(error) => return usage_error(&error),
     };
+    if let Err(error) = config_file::expand(&mut normalised, &definition) {
+        return usage_error(&error);
+    }
     let backups = backup_settings::from_arguments(&normalised);
     let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
         Ok(line) => line,

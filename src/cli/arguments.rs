@@ -207,13 +207,13 @@ fn flag(
 }
 
 /// Whether `name` is the flag's name or one of its aliases.
-fn has_name(flag: &clap::Arg, name: &str) -> bool {
+pub(crate) fn has_name(flag: &clap::Arg, name: &str) -> bool {
     let others = flag.get_all_aliases().unwrap_or_default();
     flag.get_long() == Some(name) || others.contains(&name)
 }
 
 /// The known flag with the smallest edit distance to `name`, unless more than half of it differs.
-fn nearest(name: &str, command: &clap::Command) -> Option<String> {
+pub(crate) fn nearest(name: &str, command: &clap::Command) -> Option<String> {
     command
         .get_arguments()
         .filter(|each| !each.is_hide_set())

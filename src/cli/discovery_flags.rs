@@ -24,7 +24,7 @@ pub(crate) struct DiscoveryFlags {
     /// an environment variable.
     #[arg(
         long,
-        value_name = "JSON",
+        value_name = "JSON|FILE",
         default_value = "",
         hide_default_value = true
     )]

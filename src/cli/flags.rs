@@ -140,6 +140,10 @@ pub(crate) struct DemoFlags {
 #[derive(clap::Args)]
 #[allow(clippy::struct_excessive_bools)]
 pub(crate) struct ServeFlags {
+    /// TOML file with further flags, such as `node-id = "1"`. Its paths are relative to the file,
+    /// and the command line overrides it.
+    #[arg(long, env = "WALLABY_CONFIG", hide_env_values = true, value_name = "FILE")]
+    config: Option<OsString>,
     /// Unique ID of the node, fixed at its first start (default: its advertised Raft address).
     #[arg(long, value_name = "NAME")]
     pub(crate) node_id: Option<String>,

@@ -41,12 +41,13 @@ Other:
 Start with `wallaby help quickstart`. For flags, run `wallaby COMMAND -h`.
 ";
 
-const COMMON_FLAGS: [&str; 15] = [
+const COMMON_FLAGS: [&str; 16] = [
     "archive",
     "auth",
     "auto-restore",
     "bootstrap-expect",
     "cluster-key",
+    "config",
     "fk",
     "http-addr",
     "http-adv-addr",

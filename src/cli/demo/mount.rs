@@ -51,6 +51,7 @@ impl Mount {
             .args(["mount", "--host", &cluster.addresses().join(","), "--cache"])
             .args([&dir.join("mount-cache"), &point])
             // These belong to another cluster.
+            .env_remove(crate::cli::config_file::VARIABLE)
             .env_remove("WALLABY_DATABASE")
             .env_remove("WALLABY_TOKEN")
             .env_remove("WALLABY_USER")

@@ -45,6 +45,7 @@ impl Node {
             .append(true)
             .open(&self.log_file);
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+        command.env_remove(crate::cli::config_file::VARIABLE);
         command
             .arg("serve")
             .args(["--node-id", &self.name])

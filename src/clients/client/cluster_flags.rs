@@ -1,5 +1,6 @@
 //! The flags that select a cluster, a database and credentials.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use base64::Engine as _;
@@ -12,6 +13,10 @@ use crate::{address, prompt};
 /// The connection flags that all client commands share.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct ClusterFlags {
+    /// TOML file with further flags, such as the admin.toml of `wallaby setup`. The command line
+    /// overrides it.
+    #[arg(long, env = "WALLABY_CONFIG", hide_env_values = true, value_name = "FILE")]
+    pub config: Option<OsString>,
     /// Comma-separated nodes to try in order, each as HOST:PORT or a URL.
     #[arg(
         long,

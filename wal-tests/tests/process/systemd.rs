@@ -76,21 +76,20 @@ fn verify_unit(setup: &Setup, name: &str) {
     assert_eq!(findings, [""; 0]);
 }
 
-/// The example flags in the defaults file must parse when substituted into `ExecStart`.
+/// The command of the unit must accept the packaged configuration.
 #[test]
-fn unit_file_and_defaults_form_valid_command() {
-    let settings = published("default").replace("\n# ", "\n");
-    let (_, example) = settings.split_once("WALLABY_FLAGS=\"").unwrap();
-    let flags = example.split('"').next().unwrap().replace("\\\n", " ");
+fn unit_file_and_configuration_form_valid_command() {
+    let dir = wal_tests::scratch::in_memory();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    std::fs::write(path("wallaby.toml"), published("wallaby.toml")).unwrap();
     let unit = published("wallaby.service");
     let start = unit
         .lines()
         .find_map(|line| line.strip_prefix("ExecStart="));
-    let start = start.unwrap().replace("$WALLABY_FLAGS", &flags);
-    let mut words: Vec<&str> = start.split_whitespace().skip(1).collect();
-    assert!(words.len() > 10, "{words:?}");
-    let directory = words.len() - 1;
-    words.insert(directory, "-version");
+    let start = (start.unwrap().replace("$WALLABY_FLAGS", "--check-config"))
+        .replace("/etc/wallaby/", &path(""))
+        .replace("/var/lib/", &path(""));
+    let words: Vec<&str> = start.split_whitespace().skip(1).collect();
     let output = process::run(&words);
     assert!(output.status.success(), "{words:?}: {output:?}");
 }

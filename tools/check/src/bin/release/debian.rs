@@ -9,7 +9,7 @@ use std::process::Command;
 use check::BoxError;
 
 use super::binary::{Architecture, LIBC};
-use super::files::{copy, create, list_dir, remove, run, source, write};
+use super::files::{copy, list_dir, remove, run, source, write};
 use super::{GeneratedDocs, VERSION};
 
 /// Creates the package in `directory` and returns its file name.
@@ -25,7 +25,6 @@ pub(crate) fn pack(
     for (from, to, mode) in FILES {
         copy(&source(from), &root.join(to), mode)?;
     }
-    create(&root.join("etc/wallaby"))?;
     for (file, to) in COMPLETIONS {
         pages.install(file, &root.join("usr/share").join(to).join(file))?;
     }
@@ -35,7 +34,8 @@ pub(crate) fn pack(
         copy(&file, &manual.join(name), 0o644)?;
     }
     run(Command::new("gzip").arg("-9nr").arg(&manual))?;
-    write(&root.join("DEBIAN/conffiles"), "/etc/default/wallaby\n")?;
+    let conffiles = "/etc/default/wallaby\n/etc/wallaby/wallaby.toml\n";
+    write(&root.join("DEBIAN/conffiles"), conffiles)?;
     write(&root.join("DEBIAN/control"), &control(architecture))?;
     let package = format!("{name}.deb");
     let mut build = Command::new("dpkg-deb");
@@ -62,7 +62,12 @@ fn control(architecture: Architecture) -> String {
 }
 
 /// The path in the repository, the path in the package, and the file mode.
-const FILES: [(&str, &str, u32); 6] = [
+const FILES: [(&str, &str, u32); 7] = [
+    (
+        "tools/packaging/debian/wallaby.toml",
+        "etc/wallaby/wallaby.toml",
+        0o644,
+    ),
     (
         "tools/packaging/debian/default",
         "etc/default/wallaby",
