@@ -23,6 +23,7 @@ mod flags;
 mod hash_password;
 mod http_config;
 mod http_flags;
+mod init;
 mod join;
 mod keygen;
 mod log_output;
@@ -103,6 +104,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::HashPassword => exit_status(hash_password::run()),
         Command::Help { words } => exit_status(manual::run(&words)),
         Command::Import(flags) => exit_status(wallaby_client::import::run(&flags)),
+        Command::Init(flags) => exit_status(wallaby_client::init::run(&flags)),
         Command::Inspect { arguments } => inspect(arguments),
         Command::Keygen { file } => exit_status(keygen::run(&file)),
         Command::Leader(flags) => exit_status(wallaby_client::leader::run(&flags)),

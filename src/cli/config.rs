@@ -72,6 +72,8 @@ impl ServeConfig {
         let http_adv_addr = flags.http_adv_addr.as_ref();
         let http_adv_addr = http_adv_addr.unwrap_or(&flags.http_addr).clone();
         let (join, join_http) = join_targets(&flags)?;
+        let own = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
+        let awaits_init = join.contains(own) && flags.bootstrap_expect == 0;
         let has_tls = flags.http.http_cert.is_some();
         let mut http = HttpConfig::from_flags(flags.http, &flags.http_addr)?;
         let node_certificates = flags.node_tls.certificates(flags.cluster_key.is_some())?;
@@ -84,6 +86,7 @@ impl ServeConfig {
             join_attempts: timing.join_attempts,
             join_interval: timing.join_interval,
             join,
+            awaits_init,
             bootstrap_expect: flags.bootstrap_expect,
             is_auth_off: http.is_auth_off,
             foreign_keys: flags.fk,
@@ -337,7 +340,6 @@ fn check_timeouts(flags: &ServeFlags) -> Result<(), ConfigError> {
 
 /// Splits the `--join` targets into Raft addresses and HTTP URLs.
 fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), ConfigError> {
-    let own = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
     let mut raft = Vec::new();
     let mut http = Vec::new();
     for target in flags
@@ -360,9 +362,6 @@ fn join_targets(flags: &ServeFlags) -> Result<(Vec<String>, Vec<String>), Config
             let target = target.to_owned();
             ConfigError::invalid("join", ValueError::JoinAddress { target, source })
         })?;
-        if addrs.contains(own) && flags.bootstrap_expect == 0 {
-            return Err(ConfigError::invalid("join", ValueError::SelfJoin));
-        }
         match scheme {
             Some(scheme) => http.extend(addrs.iter().map(|addr| format!("{scheme}://{addr}"))),
             None => raft.extend(addrs),
@@ -514,11 +513,14 @@ mod tests {
             );
         }
         assert_rejected(&["--join=fe80::1", "data"], "in brackets");
-        assert_rejected(&["--join=localhost", "data"], "cannot join with itself");
-        assert_rejected(
-            &["--join=localhost:4002", "data"],
-            "cannot join with itself",
-        );
+        let awaits_init = |words: &[&str]| self::config(words).unwrap().host.database.awaits_init;
+        assert!(awaits_init(&["--join=a,localhost", "data"]));
+        assert!(!awaits_init(&[
+            "--join=a,localhost",
+            "--bootstrap-expect=2",
+            "data"
+        ]));
+        assert!(!awaits_init(&["--join=a", "data"]));
         assert_rejected(
             &["--bootstrap-expect=3", "data"],
             "--bootstrap-expect needs --join",

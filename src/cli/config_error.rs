@@ -77,8 +77,6 @@ pub(crate) enum ValueError {
     Origin(String),
     #[error("must be between {min} and {max}, got {value}")]
     OutOfRange { value: u64, min: u64, max: u64 },
-    #[error("node cannot join with itself unless bootstrapping")]
-    SelfJoin,
     #[error("the static build cannot load extensions; see `wallaby help install`")]
     StaticBuild,
     #[error("must be at least {}MiB", wallaby_runtime::memory::MemoryLimit::MIN_BYTES >> 20)]

@@ -168,13 +168,22 @@ mod tests {
         CommandLine::try_parse_from(line).unwrap_or_else(|error| panic!("{error}"));
         all.retain(|word| !given.contains(word));
         all.sort();
-        Ok(all.iter().map(|it| shown(it.display().to_string())).collect())
+        Ok(all
+            .iter()
+            .map(|it| shown(it.display().to_string()))
+            .collect())
     }
 
     #[test]
     fn keys_become_flags_unless_the_command_line_has_them() {
         let text = "fk = true\nleader-priority = 3\nnode-id = 'a'\njoin = ['b:1', 'c:2']";
-        let all = ["--fk=true", "--join=b:1", "--join=c:2", "--leader-priority=3", "--node-id=a"];
+        let all = [
+            "--fk=true",
+            "--join=b:1",
+            "--join=c:2",
+            "--leader-priority=3",
+            "--node-id=a",
+        ];
         assert_eq!(added(text, &["serve", "data"]).unwrap(), all);
         let overridden = added(text, &["serve", "-join", "d:3", "-fk=false", "data"]);
         assert_eq!(overridden.unwrap(), all[3..]);
@@ -217,16 +226,28 @@ mod tests {
     #[test]
     fn errors_name_the_file_and_the_key_but_no_value() {
         for (text, expected) in [
-            ("raft_addr = 'secret'", r#"unknown key "raft_addr"; did you mean "raft-addr"?"#),
-            ("[zzzzzzzzzzzz]", "the flags that `wallaby serve --help` lists"),
+            (
+                "raft_addr = 'secret'",
+                r#"unknown key "raft_addr"; did you mean "raft-addr"?"#,
+            ),
+            (
+                "[zzzzzzzzzzzz]",
+                "the flags that `wallaby serve --help` lists",
+            ),
             ("config = 'secret'", r#"unknown key "config""#),
-            ("node-id = ['secret']", "node-id takes one value, not a list"),
+            (
+                "node-id = ['secret']",
+                "node-id takes one value, not a list",
+            ),
             ("node-id = 1.5", "node-id must be a string"),
             ("fk = true\n\nnode-id = 'secret", "invalid TOML in line 3"),
         ] {
             let error = added(text, &["serve", "-node-id=1", "data"]).unwrap_err();
             assert!(error.starts_with("DIR/a.toml: "), "{error}");
-            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
+            assert!(
+                error.contains(expected) && !error.contains("secret"),
+                "{error}"
+            );
         }
     }
 }

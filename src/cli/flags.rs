@@ -75,6 +75,8 @@ pub(crate) enum Command {
     },
     /// Load a SQLite database file or an SQL dump into a running cluster.
     Import(wallaby_client::import::ImportFlags),
+    /// Start a cluster of waiting nodes: empty, as a recovery or as a copy.
+    Init(wallaby_client::init::InitFlags),
     /// Inspect a WAL, a database or a data directory; see `wallaby inspect -h`.
     Inspect {
         /// Arguments, as for `wal-inspect`.
@@ -142,7 +144,12 @@ pub(crate) struct DemoFlags {
 pub(crate) struct ServeFlags {
     /// TOML file with further flags, such as `node-id = "1"`. Its paths are relative to the file,
     /// and the command line overrides it.
-    #[arg(long, env = "WALLABY_CONFIG", hide_env_values = true, value_name = "FILE")]
+    #[arg(
+        long,
+        env = "WALLABY_CONFIG",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
     config: Option<OsString>,
     /// Unique ID of the node, fixed at its first start (default: its advertised Raft address).
     #[arg(long, value_name = "NAME")]
@@ -160,7 +167,7 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) raft_adv_addr: Option<String>,
     /// Comma-separated nodes to join, each as a Raft address (host:port, by default 4002) or as the
-    /// HTTP URL of a running node.
+    /// HTTP URL of a running node. A node that is in its own list waits for `wallaby init`.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub(crate) join: Vec<String>,
     /// Bootstrap a new cluster once this many nodes have found each other through --join or

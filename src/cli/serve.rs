@@ -20,6 +20,7 @@ use wallaby_sql::STACK_BYTES;
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
+use crate::cli::init::{self, SourceError, SourceInitializer};
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
 use crate::cli::{allocator, compared_settings, join, log_output, logging};
@@ -30,6 +31,9 @@ pub(crate) enum ServeError {
     /// An archive or backup location is invalid, or the backup to restore is missing.
     #[error(transparent)]
     Store(#[from] wallaby_archive::Error),
+    /// The source that `wallaby init` has saved is unusable.
+    #[error(transparent)]
+    Source(#[from] SourceError),
     /// The discovery configuration is invalid.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
@@ -127,7 +131,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         return Ok(());
     }
     config.host.database.is_archived = config.stores.archive.is_some();
-    let stores = Stores::open(config.stores.clone(), &config.data_dir)?;
+    let stores = open_stores(&mut config)?;
     config.host.database.awaits_restore = stores.restores();
     if !config.extensions.is_empty() || stores.restores() {
         // Unpacking extensions and recording a restore both write to the data directory.
@@ -159,6 +163,27 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     // A hung file operation must not prevent the process from exiting.
     runtime.shutdown_background();
     served
+}
+
+/// Opens the archive and the backups. The source that `wallaby init` has saved replaces any other.
+fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
+    let mut settings = config.stores.clone();
+    if let Some(saved) = init::saved_restore(&config.data_dir, settings.archive_key.as_deref())? {
+        settings.restore = saved;
+    }
+    let stores = Stores::open(
+        settings,
+        &config.data_dir,
+        config.maintenance,
+        &mut config.host,
+    )?;
+    config.host.database.initializer = Some(Arc::new(SourceInitializer {
+        data_dir: config.data_dir.clone(),
+        archive_key: config.stores.archive_key.clone(),
+        cluster_name: config.stores.archive_options.cluster_name.clone(),
+        restorer: stores.restorer(),
+    }));
+    Ok(stores)
 }
 
 /// Checks `--auth`, the keys and the extensions, without changing the data directory or a store.
@@ -205,10 +230,10 @@ fn divide_cpus(host: &mut wallaby_host::HostConfig) -> usize {
 /// Opens the node, serves HTTP, and shuts both down in reverse order.
 #[expect(clippy::too_many_lines, reason = "the shutdown mirrors the start")]
 async fn serve(
-    mut config: ServeConfig,
+    config: ServeConfig,
     http: LoadedHttpConfig,
     discovery: Option<Discovery>,
-    mut stores: Stores,
+    stores: Stores,
 ) -> Result<(), ServeError> {
     // Bind first, so that there is nothing to undo if the port is in use.
     let listener = TcpListener::bind(&config.http_addr)
@@ -230,7 +255,6 @@ async fn serve(
         memory_limit_mib = config.host.memory.bytes() >> 20,
         "starting"
     );
-    let operations = stores.install(&mut config.host, config.maintenance);
     let host = Host::open(config.host).await?;
     let database = host.database();
     host.watch_panics();
@@ -246,7 +270,8 @@ async fn serve(
         ..http.options
     };
     let maintenance = Maintenance::start(database, config.maintenance);
-    let (archiver, background) = stores.start(database, &operations);
+    let restorer = stores.restorer();
+    let (archiver, backups) = stores.start(database);
     let signalled = stop_signal()?;
     let failed = host.clone();
     let log_monitor = log_output::monitor(database.clone());
@@ -268,7 +293,8 @@ async fn serve(
     if let Some(webhook) = webhook {
         webhook.stop().await;
     }
-    drop((maintenance, reporter, background));
+    drop((maintenance, reporter, backups));
+    restorer.stop();
     if let Some(archiver) = archiver {
         archiver.stop().await;
     }

@@ -74,11 +74,20 @@ pub(crate) struct StoreConfig {
     pub(crate) archive_key: Option<PathBuf>,
     pub(crate) archive_rate: u64,
     pub(crate) backup: Option<AutoBackupOptions>,
-    pub(crate) restore: Option<RestoreFrom>,
-    pub(crate) restore_key: Option<PathBuf>,
-    pub(crate) restore_name: Option<ClusterName>,
+    pub(crate) restore: RestoreConfig,
+}
+
+/// The initial data of a cluster, from `--auto-restore` or from `wallaby init`.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct RestoreConfig {
+    pub(crate) from: Option<RestoreFrom>,
+    pub(crate) key: Option<PathBuf>,
+    /// The name that the source must have, if it has one.
+    pub(crate) name: Option<ClusterName>,
     /// Whether the restored cluster takes the place of the original.
     pub(crate) replaces_original: bool,
+    /// Whether the default database no longer needs the source.
+    pub(crate) is_done: bool,
 }
 
 impl StoreFlags {
@@ -142,14 +151,17 @@ impl StoreFlags {
                     cluster_name: self.cluster_name.clone(),
                     ..options
                 }),
-            restore: restore
-                .map(|from| backup_config::restore(from))
-                .transpose()?,
-            restore_name: restore_name.cloned(),
-            replaces_original: self.auto_restore_replaces,
-            restore_key: match &self.auto_restore_key {
-                None => self.archive_key.clone(),
-                Some(file) => Some(file).filter(is_given).map(PathBuf::from),
+            restore: RestoreConfig {
+                from: restore
+                    .map(|from| backup_config::restore(from))
+                    .transpose()?,
+                key: match &self.auto_restore_key {
+                    None => self.archive_key.clone(),
+                    Some(file) => Some(file).filter(is_given).map(PathBuf::from),
+                },
+                name: restore_name.cloned(),
+                replaces_original: self.auto_restore_replaces,
+                is_done: false,
             },
         })
     }

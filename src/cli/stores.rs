@@ -2,9 +2,10 @@
 //! invalid URL is reported immediately.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use wallaby_archive::{ArchiveKey, BackupStore, ClusterName, Store};
+use tokio::runtime::Handle;
+use wallaby_archive::{ArchiveKey, BackupStore, Store, redact};
 use wallaby_host::HostConfig;
 use wallaby_ops::{
     ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
@@ -12,19 +13,18 @@ use wallaby_ops::{
 };
 use wallaby_pages::StartLock;
 use wallaby_replica::Database;
+use wallaby_runtime::health::checks::Check;
 
 use crate::cli::backup_config::RestoreFrom;
-use crate::cli::store_flags::StoreConfig;
+use crate::cli::store_flags::{RestoreConfig, StoreConfig};
 
 /// The external storage of a node: upload destinations and the restore source.
 pub(crate) struct Stores {
     archive: Option<(Store, ArchiveOptions)>,
     backup: Option<(BackupStore, AutoBackupOptions)>,
     restore: Option<RestoreSource>,
-    restore_name: Option<ClusterName>,
-    replaces_original: bool,
-    /// Named databases are restored later than the default one, possibly after a restart.
-    source: Option<SourceArchive>,
+    restore_config: RestoreConfig,
+    restorer: Arc<Restorer>,
 }
 
 impl Stores {
@@ -37,40 +37,41 @@ impl Stores {
     pub(crate) fn open(
         config: StoreConfig,
         data_dir: &Path,
+        maintenance: MaintenanceOptions,
+        host: &mut HostConfig,
     ) -> Result<Self, wallaby_archive::Error> {
         let key = config.archive_key.as_deref().map(ArchiveKey::read);
         let key = key.transpose()?;
-        let archive = config.archive.as_deref().map(Store::create).transpose()?;
-        let archive = archive.map(|store| store.with_key(key).with_limit(config.archive_rate));
+        let store = config.archive.as_deref().map(Store::create).transpose()?;
+        let store = store.map(|store| store.with_key(key).with_limit(config.archive_rate));
+        let archive = store.clone().map(|store| (store, config.archive_options));
         let backup = config.backup.map(|config| {
             BackupStore::open(&config.address).map(|backup_store| (backup_store, config))
         });
+        if let Some((_, options)) = &archive {
+            host.databases.deleted_retention = options.retention.period;
+        }
+        let operations = Arc::new(DatabaseOperations::new(
+            archive.clone(),
+            maintenance,
+            host.memory,
+        ));
+        host.databases.operations = Some(Arc::clone(&operations) as _);
+        let restorer = Arc::new(Restorer {
+            archive: store,
+            operations,
+            node: OnceLock::new(),
+            task: Mutex::default(),
+        });
         let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
-        let is_new = is_pending || !data_dir.join(StartLock::FILE_NAME).exists();
-        let own_url = archive.as_ref().map(Store::url);
-        let other = match &config.restore {
-            Some(RestoreFrom::Archive(address))
-                if own_url != Some(&wallaby_archive::redact(address)) =>
-            {
-                Some(SourceArchive {
-                    address: address.clone(),
-                    key: config.restore_key.clone(),
-                    cluster_name: config.restore_name.clone(),
-                })
-            }
-            _ => None,
-        };
-        let restore = config.restore.filter(|_| is_new);
-        let restore = restore
-            .map(|from| source(from, config.restore_key.as_deref(), archive.as_ref()))
-            .transpose()?;
+        let mut restore_config = config.restore;
+        restore_config.is_done |= !is_pending && data_dir.join(StartLock::FILE_NAME).exists();
         Ok(Self {
-            archive: archive.map(|store| (store, config.archive_options)),
+            archive,
             backup: backup.transpose()?,
-            restore: restore.flatten(),
-            restore_name: config.restore_name,
-            replaces_original: config.replaces_original,
-            source: other,
+            restore: restorer.open(&restore_config)?,
+            restore_config,
+            restorer,
         })
     }
 
@@ -79,40 +80,19 @@ impl Stores {
         self.restore.is_some()
     }
 
-    /// Gives the named databases of a host their archive and their maintenance.
-    pub(crate) fn install(
-        &mut self,
-        host: &mut HostConfig,
-        maintenance: MaintenanceOptions,
-    ) -> Arc<DatabaseOperations> {
-        if let Some((_, options)) = &self.archive {
-            host.databases.deleted_retention = options.retention.period;
-        }
-        let own = self.archive.clone();
-        let source = self.source.take();
-        let operations = Arc::new(DatabaseOperations::new(
-            own,
-            source,
-            self.replaces_original,
-            maintenance,
-            host.memory,
-        ));
-        host.databases.operations = Some(Arc::clone(&operations) as _);
-        operations
+    /// The owner of the restore, through which `wallaby init` can name another source.
+    pub(crate) fn restorer(&self) -> Arc<Restorer> {
+        Arc::clone(&self.restorer)
     }
 
-    /// Starts the background tasks. They run until the returned handles are dropped.
-    pub(crate) fn start(
-        self,
-        database: &Database,
-        operations: &DatabaseOperations,
-    ) -> (Option<Archiver>, Vec<BackgroundThread>) {
+    /// Starts the background tasks. They run until the returned handles are dropped, and the
+    /// restore until [`Restorer::stop`].
+    pub(crate) fn start(self, database: &Database) -> (Option<Archiver>, Option<BackgroundThread>) {
         let upload_bytes = database.config().memory.upload_bytes();
-        let own = self.archive.as_ref().map(|(store, _)| store.clone());
         let archiver = self.archive.map(|(store, options)| {
             wallaby_ops::archive(database, store.with_upload_memory(upload_bytes), options)
         });
-        operations.attach(database, archiver.as_ref());
+        self.restorer.operations.attach(database, archiver.as_ref());
         let backup = self.backup.map(|(backup_store, options)| {
             wallaby_ops::back_up(
                 database,
@@ -120,20 +100,86 @@ impl Stores {
                 options,
             )
         });
-        let restore = self.restore.map(|from| {
-            wallaby_ops::restore(
-                database,
-                from,
-                own,
-                self.restore_name,
-                self.replaces_original,
-            )
-        });
-        (archiver, backup.into_iter().chain(restore).collect())
+        self.restorer
+            .start(database, self.restore, self.restore_config);
+        self.restorer
+            .node
+            .get_or_init(|| (database.clone(), Handle::current()));
+        (archiver, backup)
     }
 }
 
-fn source(
+/// Owns the restore of a new cluster's initial data.
+pub(crate) struct Restorer {
+    /// The node's own archive.
+    pub(crate) archive: Option<Store>,
+    operations: Arc<DatabaseOperations>,
+    /// The default database, and the runtime for the restore.
+    node: OnceLock<(Database, Handle)>,
+    task: Mutex<Option<BackgroundThread>>,
+}
+
+impl Restorer {
+    /// The default database. Blocks until the node has started.
+    pub(crate) fn database(&self) -> &Database {
+        &self.node.wait().0
+    }
+
+    /// Starts the restore of `config`, if it has a source, in place of the current one. Blocks.
+    pub(crate) fn replace(&self, config: RestoreConfig) -> Result<(), wallaby_archive::Error> {
+        let (database, runtime) = self.node.wait();
+        let source = self.open(&config)?;
+        self.stop();
+        database.monitor().report(Check::AutoRestore, None);
+        database.restoring().set_pending(false);
+        let _runtime = runtime.enter();
+        self.start(database, source, config);
+        Ok(())
+    }
+
+    /// Tells a running restore to stop.
+    pub(crate) fn stop(&self) {
+        self.task
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take();
+    }
+
+    /// Opens the source of the default database, if that needs one. The named databases are told
+    /// in any case, because they are restored later, possibly after a restart.
+    fn open(
+        &self,
+        config: &RestoreConfig,
+    ) -> Result<Option<RestoreSource>, wallaby_archive::Error> {
+        let own_url = self.archive.as_ref().map(Store::url);
+        let other = match &config.from {
+            Some(RestoreFrom::Archive(address)) if own_url != Some(&redact(address)) => {
+                Some(SourceArchive {
+                    address: address.clone(),
+                    key: config.key.clone(),
+                    cluster_name: config.name.clone(),
+                })
+            }
+            _ => None,
+        };
+        self.operations.set_source(other, config.replaces_original);
+        match config.from.clone().filter(|_| !config.is_done) {
+            Some(from) => source(from, config.key.as_deref(), self.archive.as_ref()),
+            None => Ok(None),
+        }
+    }
+
+    fn start(&self, database: &Database, source: Option<RestoreSource>, config: RestoreConfig) {
+        let task = source.map(|source| {
+            let own = self.archive.clone();
+            wallaby_ops::restore(database, source, own, config.name, config.replaces_original)
+        });
+        *self.task.lock().unwrap_or_else(PoisonError::into_inner) = task;
+    }
+}
+
+/// Opens the source of a restore. Returns `None` if the cluster is to start without it.
+pub(crate) fn source(
     from: RestoreFrom,
     key: Option<&Path>,
     own: Option<&Store>,
@@ -141,10 +187,10 @@ fn source(
     let (address, continue_on_failure) = match from {
         RestoreFrom::Archive(address) => {
             let key = key.map(ArchiveKey::read).transpose()?;
-            let store = Store::open(&address)?.with_key(key);
-            if own.is_some_and(|own| own.url() == store.url()) {
-                return Ok(Some(RestoreSource::OwnArchive(store)));
+            if let Some(own) = own.filter(|own| own.url() == redact(&address)) {
+                return Ok(Some(RestoreSource::OwnArchive(own.clone().with_key(key))));
             }
+            let store = Store::open(&address)?.with_key(key);
             return Ok(Some(RestoreSource::Archive(store)));
         }
         RestoreFrom::File(file) => {

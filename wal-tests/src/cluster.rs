@@ -15,6 +15,8 @@ use crate::{ports, scratch};
 pub enum Formation {
     /// All nodes start at once with `--bootstrap-expect`.
     Expect,
+    /// All nodes start with the same `--join` list, and wait for `wallaby init`.
+    Init,
     /// The first node starts alone, and the others `--join` it.
     Join,
     /// All nodes start at once and find each other through the flags that the test supplies.
@@ -81,6 +83,7 @@ impl ProcessCluster {
                     arguments
                         .extend(["-bootstrap-expect", &expect, "-join", &join].map(str::to_owned));
                 }
+                Formation::Init => arguments.extend(["-join".to_owned(), raft.join(",")]),
                 Formation::Join if index > 0 => {
                     arguments.extend(["-join", &raft[0]].map(str::to_owned));
                 }
@@ -126,6 +129,10 @@ impl ProcessCluster {
             if matches!(formation, Formation::Join) {
                 self.wait_ready(node);
             }
+        }
+        if matches!(formation, Formation::Init) {
+            let output = crate::process::run(&["init", "-host", self.address(0)]);
+            assert!(output.status.success(), "{output:?}");
         }
         self.wait_all_ready();
         self.wait_leader();

@@ -15,7 +15,12 @@ use crate::{address, prompt};
 pub struct ClusterFlags {
     /// TOML file with further flags, such as the admin.toml of `wallaby setup`. The command line
     /// overrides it.
-    #[arg(long, env = "WALLABY_CONFIG", hide_env_values = true, value_name = "FILE")]
+    #[arg(
+        long,
+        env = "WALLABY_CONFIG",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
     pub config: Option<OsString>,
     /// Comma-separated nodes to try in order, each as HOST:PORT or a URL.
     #[arg(

@@ -18,6 +18,7 @@ pub mod database;
 mod error;
 mod escape;
 pub mod import;
+pub mod init;
 pub mod leader;
 pub mod members;
 pub mod output;

@@ -67,6 +67,35 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     verdict
 }
 
+/// Waits until the cluster is healthy. Fails, and shows the status, once it has been unhealthy for
+/// `timeout` without progress of a restore.
+pub(crate) fn wait_healthy(
+    cluster: &Cluster,
+    connection: &ClusterFlags,
+    timeout: Duration,
+) -> Result<(), ClientError> {
+    let flags = StatusFlags {
+        cluster: connection.clone(),
+        wait: true,
+        wait_seconds: Some(timeout.as_secs()),
+        strict: false,
+        stop: None,
+    };
+    let mut earlier = None;
+    loop {
+        let status = poll(cluster, &flags)?;
+        let Err(error) = status.outcome(&flags) else {
+            return Ok(());
+        };
+        let progress = status.restore_progress();
+        if progress.is_none() || progress == earlier {
+            note(status.render());
+            return Err(error);
+        }
+        earlier = progress;
+    }
+}
+
 /// Fetches the status until there is no reason or no time left to wait.
 fn poll(cluster: &Cluster, flags: &StatusFlags) -> Result<Status, ClientError> {
     // The target is the leader's index when first seen. Under load the leader keeps advancing, so
@@ -302,6 +331,9 @@ impl Status {
             let node = node_name("node", node);
             return format!("{node} to be safe to stop: {}", stop.reason);
         }
+        if let Some(progress) = self.restore_progress() {
+            return format!("the restore. {progress}");
+        }
         for (title, verdict, reason) in promises(health) {
             if !verdict.passes() {
                 return format!("the cluster to be {}: {reason}", title.to_lowercase());
@@ -312,6 +344,14 @@ impl Status {
             (_, Some(pending)) => format!("the check {}", subject(&pending.check, &pending.node)),
             (None, None) => "the health checks".to_owned(),
         }
+    }
+
+    /// How far the running downloads, loads and restores of named databases are, if there are any.
+    fn restore_progress(&self) -> Option<String> {
+        let mut parts = Vec::from_iter(loads(self.health.as_ref()?));
+        let restoring = self.databases.as_ref().map_or(0, |all| all.restoring);
+        parts.extend((restoring > 0).then(|| format!("Databases left: {restoring}")));
+        (!parts.is_empty()).then(|| parts.join("; "))
     }
 
     /// The three promises, the limits of the assessment, and the problems.

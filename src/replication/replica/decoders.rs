@@ -94,6 +94,7 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Remains => call::<RemainsRequest>(),
         Kind::LogEnd => call::<LogEndRequest>(),
         Kind::HasCommit => call::<HasCommitRequest>(),
+        Kind::Init => call::<crate::slot::init::InitMessage>(),
         Kind::HasUsers => call::<HasUsersRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),

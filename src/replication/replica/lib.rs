@@ -72,6 +72,7 @@ pub use wallaby_consensus::leadership::{host_heartbeats, successor};
 pub use wallaby_raft_log::log::SegmentName;
 pub use wallaby_store::commit::stages::Stage;
 pub use wallaby_store::commit::traced::{TracedStage, TracedStages};
+pub use wallaby_store::data_dir::identity::write_durably;
 pub use wallaby_store::data_dir::member_list::has_joined;
 pub use wallaby_store::data_dir::scratch::Scratch;
 pub use wallaby_store::data_dir::upload::{Content, Upload};

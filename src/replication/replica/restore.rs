@@ -42,7 +42,7 @@ pub(crate) struct Restore {
     awaits_restore: Arc<AtomicBool>,
     /// The cluster was created without a restore, or the restore is complete or cancelled.
     is_over: AtomicBool,
-    /// With `--cluster-exists`, only a load ends the wait.
+    /// With `--cluster-exists`, or after `wallaby init`, only a load ends the wait.
     can_be_cancelled: bool,
 }
 
@@ -54,7 +54,7 @@ impl Restore {
         options: &DatabaseConfig,
     ) -> Arc<Self> {
         Arc::new(Self {
-            can_be_cancelled: !options.cluster_exists,
+            can_be_cancelled: !options.cluster_exists && !options.awaits_init,
             is_over: AtomicBool::new(false),
             consensus: Arc::clone(&group.consensus),
             progress: Arc::clone(&group.progress),

@@ -3,6 +3,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `init` | starts a cluster of waiting nodes on an operator's request |
 //! | `prepare`, `offline` | takes the data directory; recovers it without starting anything |
 //! | `open`, `assemble` | finds the cluster, builds a replica, and starts its tasks |
 //! | `state`, `supervisor` | holds the replica; launches and reopens it |
@@ -10,6 +11,7 @@
 
 mod assemble;
 mod handler;
+pub(crate) mod init;
 pub(crate) mod offline;
 mod open;
 pub(crate) mod prepare;
@@ -103,6 +105,8 @@ pub struct Slot {
     pub(crate) archive: Option<Arc<Mutex<ArchiveStatus>>>,
     /// The node's recent metrics, oldest first. Only the default database has any.
     pub(crate) samples: Mutex<Vec<String>>,
+    /// Held while this node coordinates `wallaby init`.
+    init_turn: tokio::sync::Mutex<()>,
     /// The tasks that outlive a replica, or precede it.
     tasks: Tasks,
 }
@@ -145,6 +149,7 @@ impl Slot {
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),
             samples: Mutex::default(),
+            init_turn: tokio::sync::Mutex::default(),
             tasks: Tasks::new(&health),
             id,
             node,
@@ -243,7 +248,11 @@ impl Slot {
             }
             SlotState::Opening => {
                 let membership = &self.membership;
-                let reason = if membership.search.may_bootstrap || membership.cluster().is_some() {
+                let reason = if membership.search.awaits_init
+                    && (membership.cluster().is_none() || membership.is_bootstrapper())
+                {
+                    wallaby_consensus::members::membership::AWAITS_INIT.to_owned()
+                } else if membership.search.may_bootstrap || membership.cluster().is_some() {
                     "this node does not belong to a cluster yet".to_owned()
                 } else {
                     wallaby_consensus::members::membership::MISSING_DATA.to_owned()

@@ -118,6 +118,10 @@ pub struct DatabaseConfig {
     pub bootstrap_expect: u64,
     /// Whether the operator has said that the cluster exists, so that it never starts empty.
     pub cluster_exists: bool,
+    /// Whether a node without data starts no cluster, but waits for one or for `wallaby init`.
+    pub awaits_init: bool,
+    /// Checks and saves the source that `wallaby init` names.
+    pub initializer: Option<Arc<dyn bootstrap::Initializer>>,
     /// The members for a manual cluster recovery, if the operator requested one.
     pub recovery: Option<Recovery>,
     /// The page size if this node creates the database. Only tests choose another one.
@@ -236,6 +240,8 @@ impl DatabaseConfig {
             discovery: None,
             bootstrap_expect: 0,
             cluster_exists: false,
+            awaits_init: false,
+            initializer: None,
             recovery: None,
             page_size: PageSize::DEFAULT,
             foreign_keys: false,

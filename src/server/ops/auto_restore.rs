@@ -32,6 +32,23 @@ pub enum RestoreSource {
     BackupStore(BackupStore),
 }
 
+impl RestoreSource {
+    /// The cluster name that the source records. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The source cannot be read.
+    pub fn cluster_name(&self) -> Result<Option<ClusterName>, wallaby_archive::Error> {
+        match self {
+            Self::File(_) => Ok(None),
+            Self::BackupStore(store) => {
+                Ok(store.head("")?.and_then(|stored| Label::of(&stored)?.name))
+            }
+            Self::Archive(store) | Self::OwnArchive(store) => ClusterName::of(store),
+        }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 enum AutoRestoreError {
     #[error(transparent)]
@@ -82,6 +99,7 @@ pub fn restore(
         "Wait for the restore, or cancel it by restarting the nodes without --auto-restore.",
     );
     database.monitor().report(Check::AutoRestore, Some(pending));
+    database.restoring().set_pending(true);
     let task = Task {
         database: database.clone(),
         source,
@@ -116,7 +134,7 @@ impl Task {
                     self.database.config().data_dir.join(PENDING),
                 ));
                 self.database.monitor().report(Check::AutoRestore, None);
-                self.database.restoring().mark_restored();
+                self.database.restoring().set_pending(false);
                 return;
             };
             let remedy = match error {
@@ -147,7 +165,7 @@ impl Task {
             HANG_TIMEOUT,
             Problem::critical(cause, REMEDY),
         );
-        ClusterName::check(self.recorded_name()?.as_ref(), self.name.as_ref())?;
+        ClusterName::check(self.source.cluster_name()?.as_ref(), self.name.as_ref())?;
         self.check_archive()?;
         let (upload, archived) = match &self.source {
             RestoreSource::File(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
@@ -228,19 +246,6 @@ impl Task {
             return Err(AutoRestoreError::MissingAuth);
         }
         Ok(())
-    }
-
-    /// The cluster name that the source records.
-    fn recorded_name(&self) -> Result<Option<ClusterName>, wallaby_archive::Error> {
-        match &self.source {
-            RestoreSource::File(_) => Ok(None),
-            RestoreSource::BackupStore(store) => {
-                Ok(store.head("")?.and_then(|stored| Label::of(&stored)?.name))
-            }
-            RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) => {
-                ClusterName::of(store)
-            }
-        }
     }
 
     /// Restores the default timeline into an upload.

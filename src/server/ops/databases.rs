@@ -5,10 +5,12 @@ mod jobs;
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use wallaby_archive::{Mark, Store, timestamp};
 use wallaby_host::{
@@ -39,26 +41,31 @@ pub struct DatabaseOperations {
 }
 
 impl DatabaseOperations {
-    /// `own` is `--archive`. `source` is the archive of `--auto-restore`, if that is another one.
+    /// `own` is `--archive`.
     #[must_use]
     pub fn new(
         own: Option<(Store, ArchiveOptions)>,
-        source: Option<SourceArchive>,
-        replaces_original: bool,
         maintenance: MaintenanceOptions,
         memory: MemoryLimit,
     ) -> Self {
         Self {
             archives: Arc::new(Archives {
                 own,
-                source,
-                replaces_original,
+                source: Mutex::default(),
+                replaces_original: AtomicBool::new(false),
             }),
             limits: Arc::new(Limits::new(memory)),
             maintenance,
             default: Arc::default(),
             archiver: OnceLock::new(),
         }
+    }
+
+    /// Sets the archive from which the cluster has started, if that is not its own, and whether it
+    /// replaces the cluster that wrote the data.
+    pub fn set_source(&self, source: Option<SourceArchive>, replaces_original: bool) {
+        *self.archives.source.lock() = source;
+        (self.archives.replaces_original).store(replaces_original, Ordering::Release);
     }
 
     /// Supplies the default database and its archiver, once the host is open.
@@ -138,7 +145,7 @@ impl Operations for DatabaseOperations {
     ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>> {
         Box::pin(async move {
             let is_fork = request.successor.is_none();
-            if self.archives.own.is_none() && (is_fork || self.archives.source.is_none()) {
+            if self.archives.own.is_none() && (is_fork || self.archives.source.lock().is_none()) {
                 let reason = "this operation needs an archive; start the nodes with --archive";
                 return Err(DatabaseError::Invalid(reason.to_owned()));
             }

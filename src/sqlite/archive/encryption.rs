@@ -70,7 +70,9 @@ impl ArchiveKey {
         })
     }
 
-    fn parse(file: &[u8]) -> Option<Self> {
+    /// Parses the content of a key file, without the white space around it.
+    #[must_use]
+    pub fn parse(file: &[u8]) -> Option<Self> {
         let mut lines: Vec<&[u8]> = (file.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii))
             .filter(|line| !line.is_empty() && !line.starts_with(b"#"))
             .collect();

@@ -13,6 +13,7 @@
 //! | [`changes`] | `changes` in `GET /status`, and `POST /db/changes/enable` and `disable` |
 //! | [`databases`] | The platform API, and `databases` in `GET /status` |
 //! | [`health`] | `health` in `GET /status` |
+//! | [`init`] | `POST /init`, and its request |
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`scrub`] | `POST /scrub` |
@@ -21,6 +22,7 @@
 pub mod changes;
 pub mod databases;
 pub mod health;
+pub mod init;
 pub mod members;
 pub mod mounts;
 pub mod scrub;

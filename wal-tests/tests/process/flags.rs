@@ -206,10 +206,6 @@ const CONTRADICTIONS: &[(&[&str], &str)] = &[
     ),
     (&["-join", "x:"], "x: is an invalid join address"),
     (
-        &["-join", "localhost:4002"],
-        "node cannot join with itself unless bootstrapping",
-    ),
-    (
         &["-disco-mode", "dns", "-join", "localhost:4102"],
         "disco mode cannot be used when also explicitly joining a cluster",
     ),

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 48] = [
+const EXAMPLES: [(&str, &str); 49] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -38,6 +38,7 @@ const EXAMPLES: [(&str, &str); 48] = [
     ("restore -yes b.db", "/node"),
     ("archive keygen a.key", "/file"),
     ("archive identity a.key", "/identities/0"),
+    ("init", "/outcome"),
     ("status -wait", "/members/1/id"),
     ("archive snapshot ARCHIVE", "/snapshot"),
     ("archive acknowledge ARCHIVE", "/acknowledged"),

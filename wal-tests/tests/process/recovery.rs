@@ -9,6 +9,7 @@ mod defects;
 mod encryption;
 mod fixture;
 #[cfg(target_os = "linux")]
+mod init;
 mod mistakes;
 mod names;
 #[cfg(target_os = "linux")]

@@ -21,6 +21,8 @@ pub struct ClusterSearch {
     pub bootstrap_expect: u64,
     /// Whether this node may take part in starting a cluster.
     pub may_bootstrap: bool,
+    /// Whether the node waits without a time limit for a cluster, or for `wallaby init`.
+    pub awaits_init: bool,
     /// The maximum number of join attempts, which are `interval` apart.
     pub(crate) attempts: u32,
     pub(crate) interval: Duration,
@@ -34,10 +36,17 @@ pub struct ClusterSearch {
 impl ClusterSearch {
     /// Takes the settings from the node options.
     pub fn of(options: &DatabaseConfig) -> Self {
-        let may_bootstrap = !options.cluster_exists || options.awaits_restore;
+        let awaits_init = options.awaits_init;
+        let may_bootstrap = !awaits_init && (!options.cluster_exists || options.awaits_restore);
+        let (timeout, attempts) = if awaits_init {
+            (Duration::MAX, u32::MAX)
+        } else {
+            (options.bootstrap_timeout, options.join_attempts)
+        };
         Self {
             may_bootstrap,
-            timeout: options.bootstrap_timeout,
+            awaits_init,
+            timeout,
             started: Instant::now(),
             join: options.join.clone(),
             discovery: options.discovery.clone(),
@@ -46,7 +55,7 @@ impl ClusterSearch {
             } else {
                 0
             },
-            attempts: options.join_attempts,
+            attempts,
             interval: options.join_interval,
             caller: options.join_as.clone(),
             awaits_restore: options.awaits_restore,
@@ -62,7 +71,7 @@ impl ClusterSearch {
     /// Returns whether the node at `raft_addr` bootstraps a cluster without waiting for peers.
     pub fn is_alone(&self, raft_addr: &str) -> bool {
         let others = self.join.iter().any(|addr| addr != raft_addr);
-        self.bootstrap_expect <= 1 && !others && self.discovery.is_none()
+        self.bootstrap_expect <= 1 && !others && self.discovery.is_none() && !self.awaits_init
     }
 
     /// Why service discovery has found no nodes, if it gives a reason.

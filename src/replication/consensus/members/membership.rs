@@ -5,11 +5,14 @@
 //! lowest Raft id generates a cluster id, has every other node adopt it durably, and only then
 //! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
 //! a split brain.
+//!
+//! A node that awaits `wallaby init` only looks for a cluster, until that command has chosen it to
+//! bootstrap one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -68,6 +71,8 @@ pub struct Membership {
     /// with an empty data directory has a new Raft id at the same address.
     bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
     assigned: watch::Sender<Option<ClusterId>>,
+    /// The members with which `wallaby init` has told this node to initialize Raft.
+    founders: OnceLock<BTreeMap<u64, Member>>,
     /// Set when the entry that makes this node a member is applied. Polling the membership could
     /// miss a short period between admission and removal.
     admitted_flag: Arc<AtomicBool>,
@@ -100,6 +105,7 @@ impl Membership {
             last_greeting_error: Mutex::default(),
             bootstrap_peers: Mutex::default(),
             assigned,
+            founders: OnceLock::new(),
             admitted_flag: Arc::default(),
         })
     }
@@ -219,8 +225,14 @@ impl Membership {
             return Ok((self.start_alone(endpoint).await?, self.single_node()));
         }
         tracing::info!(peers = ?self.search.join, "looking for a cluster");
+        if self.search.awaits_init {
+            tracing::info!("{AWAITS_INIT}");
+        }
         let mut started = Instant::now();
         loop {
+            if let Some((cluster, founders)) = self.cluster().zip(self.founders.get()) {
+                return Ok((cluster, BootstrapAction::Initialize(founders.clone())));
+            }
             let targets = match self.search.look(true).await {
                 DiscoveryResult::Nodes(targets) => targets,
                 DiscoveryResult::Unavailable => {
@@ -246,6 +258,34 @@ impl Membership {
             // Retry after the interval, or as soon as a peer assigns a cluster id.
             let _ = tokio::time::timeout(GREETING_INTERVAL, assigned.changed()).await;
         }
+    }
+
+    /// Gives this node the id of a new cluster, or returns the one that it has generated before.
+    pub fn begin_bootstrap(&self, endpoint: &Endpoint) -> Result<ClusterId, Error> {
+        let taken = || Error::Configuration("this node has joined another node's cluster".into());
+        let cluster = self.own_cluster_id()?.ok_or_else(taken)?;
+        endpoint.assign(cluster)?;
+        Ok(cluster)
+    }
+
+    /// Lets this node initialize Raft with `founders`, which have all adopted its cluster id.
+    pub fn complete_bootstrap(&self, founders: BTreeMap<u64, Member>) {
+        self.founders.get_or_init(|| founders);
+    }
+
+    /// Whether [`Self::complete_bootstrap`] was called.
+    pub fn is_bootstrap_complete(&self) -> bool {
+        self.founders.get().is_some()
+    }
+
+    /// Whether this node has generated its cluster id.
+    pub fn is_bootstrapper(&self) -> bool {
+        self.identity.lock().is_bootstrapper
+    }
+
+    /// The cluster of one of the nodes at `addrs`, if any responds and has one.
+    pub async fn cluster_at(&self, endpoint: &Endpoint, addrs: &[String]) -> Option<ClusterId> {
+        self.greet_all(endpoint, addrs).await.cluster()
     }
 
     /// Returns the id of the cluster that a node without peers starts, if it may do so.
@@ -577,6 +617,9 @@ fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     ))
 }
 
+/// Why a node that awaits `wallaby init` does not serve.
+pub const AWAITS_INIT: &str = "this node has no data, and waits for its cluster. If the cluster \
+    is new, run `wallaby init`; if it was lost, run `wallaby init --recover`";
 /// Why a node with `--cluster-exists` does not serve.
 pub const MISSING_DATA: &str = "this node has no data, and --cluster-exists keeps it from starting \
     an empty cluster; mount its volume, let it --join a running member, or set --auto-restore";

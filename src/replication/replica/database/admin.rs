@@ -13,6 +13,8 @@ use crate::instance::active_requests::list_active_requests;
 use crate::instance::close::share;
 use crate::maintenance::MaintenanceError;
 use crate::slot::Slot;
+use crate::slot::init::Init;
+use wallaby_api::init::{InitRequest, InitResponse};
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::active_requests::ActiveRequestReport;
@@ -42,6 +44,29 @@ pub struct Admin<'a> {
 }
 
 impl<'a> Admin<'a> {
+    /// Starts a cluster of nodes that wait for that, unless it exists.
+    ///
+    /// # Errors
+    ///
+    /// `NotReady` if a founding node does not respond, and `InvalidInput` if the request cannot
+    /// succeed as it is. The request can be repeated after any error.
+    pub fn init(
+        self,
+        request: InitRequest,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'a, Result<InitResponse, RequestError>> {
+        let slot = self.slot;
+        Box::pin(async move {
+            Init {
+                slot,
+                request,
+                caller,
+            }
+            .run()
+            .await
+        })
+    }
+
     /// Removes the named member from the cluster. An unknown name is not an error. If the member is
     /// the leader, it transfers leadership first. Removing a voter lowers the intended size, also
     /// if that voter was reaped or has left.

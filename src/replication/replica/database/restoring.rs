@@ -155,8 +155,10 @@ impl Restoring<'_> {
         replica.map_or(Ok(()), |replica| replica.restore.check_restored())
     }
 
-    /// Records that this node no longer waits for a restore.
-    pub fn mark_restored(self) {
-        self.slot.awaits_restore.store(false, Ordering::Release);
+    /// Records whether this node waits for a restore.
+    pub fn set_pending(self, is_pending: bool) {
+        self.slot
+            .awaits_restore
+            .store(is_pending, Ordering::Release);
     }
 }

@@ -194,6 +194,11 @@ impl PeerHandler {
         match call.kind {
             Kind::Greeting => call.serve(|request| self.handle_greeting(request)).await,
             Kind::Adopt => call.serve(|request| self.adopt(peer, request)).await,
+            Kind::Init => {
+                let addr = peer.host.addr.to_string();
+                call.serve(|message| super::init::serve_peer(&self.0, &addr, message).map(Ok))
+                    .await
+            }
             Kind::Join => call.serve(|request| self.join(peer, request)).await,
             Kind::Vote => call.serve(|request| self.vote(peer, request, false)).await,
             Kind::PreVote => {

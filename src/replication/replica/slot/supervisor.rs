@@ -54,8 +54,13 @@ async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Err
         None => None,
     };
     let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
-    let me = &slot.membership.member.raft_addr;
-    if !waits && (slot.membership.search.is_alone(me) || assigned.is_some()) {
+    let membership = &slot.membership;
+    // An interrupted `wallaby init` is repeated over HTTP, which is served only after this returns.
+    let awaits_init = membership.search.awaits_init
+        && membership.is_bootstrapper()
+        && matches!(&recovered, Some(Ok(recovered)) if recovered.log.last().is_none());
+    let is_alone = membership.search.is_alone(&membership.member.raft_addr);
+    if !waits && !awaits_init && (is_alone || assigned.is_some()) {
         let opened = open_replica(slot, recovered.transpose()?).await?;
         let supervise = run(Arc::clone(slot), opened);
         slot.tasks.spawn("supervise", supervise);
@@ -65,9 +70,10 @@ async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Err
     let slot = Arc::clone(slot);
     tasks.spawn("open", async move {
         let opening = async {
-            let recovered = match assigned {
-                Some(cluster) => Some(recover_when_space_available(&slot, cluster).await?),
-                None => None,
+            let recovered = match (assigned, recovered) {
+                (_, Some(Ok(recovered))) => Some(recovered),
+                (Some(cluster), _) => Some(recover_when_space_available(&slot, cluster).await?),
+                (None, _) => None,
             };
             open_replica(&slot, recovered).await
         };

@@ -1,8 +1,13 @@
-//! Types for forming a cluster: peer discovery, and manual recovery after the loss of quorum.
+//! Types for forming a cluster: peer discovery, `wallaby init`, and manual recovery after the loss
+//! of quorum.
 
+use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
 use std::pin::Pin;
+
+use serde::{Deserialize, Serialize};
+use wallaby_api::init::{ArchiveSummary, Source};
 
 /// A source of peer addresses in addition to
 /// [`DatabaseConfig::join`](crate::config::DatabaseConfig::join), such as DNS or a key-value store.
@@ -33,6 +38,32 @@ pub enum DiscoveryResult {
     Nodes(Vec<String>),
     /// The discovery service is unavailable. This time does not count toward the bootstrap timeout.
     Unavailable,
+}
+
+/// The part of `wallaby init` that knows archives and backups. Without a source, the cluster starts
+/// empty. All methods block, and their errors are for the operator.
+pub trait Initializer: fmt::Debug + Send + Sync {
+    /// Checks that this node could start with `source`, and describes it if it is an archive.
+    fn check(
+        &self,
+        source: Option<&Source>,
+    ) -> Result<Option<ArchiveFacts>, Box<dyn Error + Send + Sync>>;
+
+    /// Durably makes `source` the initial data of this node's cluster, in place of any other.
+    fn prepare(&self, source: Option<&Source>) -> Result<(), Box<dyn Error + Send + Sync>>;
+
+    /// Whether `source` is the one that was last prepared.
+    fn is_prepared(&self, source: &Source) -> bool;
+}
+
+/// What a node has found in the archive that a cluster is to start from.
+#[derive(Deserialize, Serialize)]
+pub struct ArchiveFacts {
+    /// The description for the operator.
+    pub summary: ArchiveSummary,
+    /// In a recovery: the ID of the cluster that is replaced, and the Raft address of one of its
+    /// nodes.
+    pub replaced: Option<(u128, String)>,
 }
 
 /// The members of a cluster that is recovered manually, read from the operator's `peers.json`.

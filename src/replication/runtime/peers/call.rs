@@ -79,6 +79,8 @@ pub enum Kind {
     LogEnd,
     /// Asks a leader whether its history has a commit.
     HasCommit,
+    /// A step of `wallaby init`.
+    Init,
 }
 
 impl Kind {
@@ -89,7 +91,7 @@ impl Kind {
 
     /// Whether the request is served before both nodes belong to the cluster.
     pub const fn is_served_without_cluster(self) -> bool {
-        matches!(self, Self::Greeting | Self::Adopt)
+        matches!(self, Self::Greeting | Self::Adopt | Self::Init)
     }
 }
 

@@ -238,7 +238,7 @@ impl Seeds {
                 tables.rotate_secret(None).await?;
                 tracing::warn!(
                     "this cluster is a copy, and rejects the tokens of the original; to keep \
-                     them, restore again with --auto-restore-replaces"
+                     them, start again from empty nodes with `wallaby init --recover`"
                 );
             }
             // The bootstrapper has the best surviving replica, if there is any.

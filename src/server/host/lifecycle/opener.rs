@@ -242,6 +242,8 @@ impl Opener {
             bootstrap_expect: 0,
             recovery: None,
             awaits_restore: false,
+            awaits_init: false,
+            initializer: None,
             replica: false,
             transfers_leadership_on_close: false,
             backups: BackupSettings::default(),

@@ -194,6 +194,7 @@ impl Reporter {
             mounts: self.mounts(),
             downloads: self.default.restoring().downloads(),
             may_start_empty: !self.default.config().cluster_exists
+                && !self.default.config().awaits_init
                 && !self.default.config().replica,
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.table.policy().open_max).then(|| occupants.collect()),

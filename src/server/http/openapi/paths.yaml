@@ -459,6 +459,56 @@ paths:
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
         '504': {$ref: '#/components/responses/TimedOut'}
+  /init:
+    post:
+      operationId: init
+      summary: Start a cluster of waiting nodes, unless it exists; 503 if a founding node is down
+      security: [basic: [join, load], {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                source:
+                  description: Without a source, the cluster starts empty.
+                  type: [object, 'null']
+                  required: [purpose]
+                  additionalProperties: false
+                  properties:
+                    purpose: {enum: [recover, copy]}
+                    location:
+                      description: The URL of an archive, or a backup's path on the nodes.
+                      type: [string, 'null']
+                    key: {description: The content of the archive's key file., type: [string, 'null']}
+                nodes:
+                  description: The Raft addresses of the founding nodes, by default `--join`.
+                  type: array
+                  maxItems: 99
+                  items: {type: string}
+                dry_run: {type: boolean}
+      responses:
+        '200':
+          description: The cluster was created or exists, or a dry run has found no obstacle.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [outcome, nodes, archive]
+                properties:
+                  outcome: {enum: [created, exists, possible]}
+                  nodes: {type: array, items: {type: string}}
+                  archive:
+                    type: [object, 'null']
+                    properties:
+                      url: {type: string}
+                      cluster_name: {type: [string, 'null']}
+                      last_commit: {type: string}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /finalize:
     post:
       operationId: finalize

@@ -115,6 +115,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::DownloadSnapshot
         | At::Dump
         | At::Finalize
+        | At::Init
         | At::Load
         | At::Mount
         | At::Promote

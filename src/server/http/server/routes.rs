@@ -39,6 +39,7 @@ pub(crate) enum Endpoint {
     Dump,
     Events,
     Finalize,
+    Init,
     History,
     Hrana(Api),
     /// Responds with 200 and no body.
@@ -172,7 +173,7 @@ impl Route {
             | At::Statistics
             | At::Status => Scope::Database,
             At::Probe | At::Version => Scope::Constant,
-            At::Finalize | At::Promote | At::Remove | At::Scrub => Scope::Membership,
+            At::Finalize | At::Init | At::Promote | At::Remove | At::Scrub => Scope::Membership,
             At::Console
             | At::Databases
             | At::Events
@@ -261,7 +262,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 47] = [
+pub const ROUTES: [Route; 48] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -295,6 +296,7 @@ pub const ROUTES: [Route; 47] = [
         .json(),
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
+    exact("/init", &["POST"], &[Permission::Join, Permission::Load], Endpoint::Init).json(),
     exact("/finalize", &["POST"], &[Permission::Remove], Endpoint::Finalize),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
     exact("/statistics", &["GET", "DELETE"], &[Permission::Statements], Endpoint::Statistics)

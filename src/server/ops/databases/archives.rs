@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use wallaby_archive::{
     ArchiveKey, ClusterName, Depth, Error, Mark, State, Store, Tag, TagKind, Target, Timeline,
@@ -17,6 +19,7 @@ use wallaby_transport::GroupId;
 
 /// The archive of `--auto-restore`. It is opened for each use: a deleted database may need it weeks
 /// after the restore, and yet a node must start when it is gone.
+#[derive(Clone)]
 pub struct SourceArchive {
     /// The URL.
     pub address: String,
@@ -29,9 +32,9 @@ pub struct SourceArchive {
 /// The archives that can hold a database. The cluster's own takes precedence.
 pub(super) struct Archives {
     pub(super) own: Option<(Store, ArchiveOptions)>,
-    pub(super) source: Option<SourceArchive>,
+    pub(super) source: Mutex<Option<SourceArchive>>,
     /// Whether the operator has said that a restored cluster replaces the original.
-    pub(super) replaces_original: bool,
+    pub(super) replaces_original: AtomicBool,
 }
 
 impl Archives {
@@ -165,7 +168,7 @@ impl Archives {
     }
 
     pub(super) fn is_copy(&self) -> Result<bool, Error> {
-        if self.replaces_original {
+        if self.replaces_original.load(Ordering::Acquire) {
             return Ok(false);
         }
         let Some(own) = self.own()? else {
@@ -238,7 +241,7 @@ impl Archives {
     }
 
     fn source(&self) -> Result<Option<Store>, Error> {
-        let Some(source) = &self.source else {
+        let Some(source) = self.source.lock().clone() else {
             return Ok(None);
         };
         let key = source.key.as_deref().map(ArchiveKey::read).transpose()?;

@@ -168,6 +168,7 @@ fn tenant_cannot_administer() {
         assert_denied(header, "DELETE", "/remove");
         for path in [
             "/finalize",
+            "/init",
             "/leader",
             "/promote",
             "/reap",

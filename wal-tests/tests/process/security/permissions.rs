@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 47] = [
+const REQUIRED: [(&str, &[&str]); 48] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -33,6 +33,7 @@ const REQUIRED: [(&str, &[&str]); 47] = [
     ("/dump", &["backup"]),
     ("/finalize", &["remove"]),
     ("/health", &[]),
+    ("/init", &["join", "load"]),
     ("/leader", &["leader-ops"]),
     ("/licenses", &["status"]),
     ("/metrics", &["status"]),
