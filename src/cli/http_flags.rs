@@ -14,7 +14,8 @@ pub(crate) struct HttpFlags {
     /// full access. Where the cluster has required a login, that needs the value `off`.
     #[arg(long, value_name = "FILE")]
     pub(crate) auth: Option<PathBuf>,
-    /// User to authenticate as when joining a cluster that requires authentication.
+    /// User to join a cluster as, if it has users but neither --cluster-key nor
+    /// --node-verify-client.
     #[arg(long, value_name = "USER")]
     pub(crate) join_as: Option<String>,
     /// File with the password of the --join-as user, if --auth has only its hash.

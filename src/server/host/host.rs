@@ -341,11 +341,13 @@ async fn open_default(
         let slot = listed.upgrade().and_then(|registry| registry.slot(id));
         slot.map_or(0, |slot| slot.applied_index())
     };
-    let users = Authorizer::new(
-        config.credential_store.clone(),
-        config.memory,
-        applied_index,
-    );
+    let store = config.credential_store.clone();
+    let certificates = config.node_certificates.as_ref();
+    let users = Authorizer {
+        trusts_peers: config.cluster_key.is_some()
+            || certificates.is_some_and(|certificates| certificates.verify_client),
+        ..Authorizer::new(store, config.memory, applied_index)
+    };
     let attaching = Arc::clone(&health);
     let readers = ReaderThreads::start(config.readers, move || attaching.attach_thread());
     let budgets = HostBudgets::new(&config);

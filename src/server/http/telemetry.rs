@@ -7,6 +7,7 @@ pub(crate) mod databases;
 pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod join_user;
 pub(crate) mod latency;
 pub(crate) mod metrics;
 pub(crate) mod mounts;

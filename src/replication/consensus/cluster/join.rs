@@ -473,7 +473,7 @@ impl Attempts {
 
 const LEADERLESS_BEFORE_WARNING: u32 = 3;
 const LACKS_AUTH: &str = "not authorized: the cluster requires a login; start the node with --auth \
-    FILE and --join-as USER, or use `--auth off` to give every client full access to it";
+    FILE, or use `--auth off` to give every client full access to it";
 const REMOVED: &str = "removed from the cluster; restart the node with --join to rejoin, or with \
      an empty data directory";
 const REMOVED_FOR_GOOD: &str = "removed from the cluster; because of --rejoin=false, the node \

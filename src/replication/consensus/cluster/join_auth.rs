@@ -1,7 +1,8 @@
 //! Authorizes requests to join or bootstrap a cluster.
 //!
-//! With authentication enabled, a node needs the permission `join`, as in rqlite. A non-voter may
-//! use `join-read-only` instead. The transport has already checked the cluster key at this point.
+//! A cluster key or a verified node certificate is enough. Without those, and with authentication
+//! enabled, a node needs the permission `join`, as in rqlite. A non-voter may use `join-read-only`
+//! instead.
 //!
 //! A greeting that only asks for a node's identity needs no permission.
 
@@ -89,6 +90,9 @@ impl JoinAuthorizer {
         caller: Option<&Credentials>,
         one_of: &'static [Permission],
     ) -> Result<(), JoinAuthError> {
+        if self.authorizer.trusts_peers {
+            return Ok(());
+        }
         let address = raft_addr
             .parse()
             .ok()

@@ -144,7 +144,7 @@ impl Replica {
             .work
             .restrict(|| self.env.authorizer.access(client.caller()));
         let timeout = forwarded.timeout();
-        let (permissions, what) = forwarded.work.permissions();
+        let (permissions, what) = self.permissions(&forwarded.work);
         let is_idempotent = forwarded.work.is_idempotent();
         let leading = pin!(self.lead(forwarded.work, timeout));
         let ticket = || Ticket(self.router.keys.generate(false).id);
@@ -158,12 +158,21 @@ impl Replica {
         }
     }
 
+    /// The permissions that forwarded work needs, and its name in errors.
+    fn permissions(&self, work: &Operation) -> (&'static [Permission], &'static str) {
+        let (permissions, what) = work.permissions();
+        // A node leaves with the credentials that let it join.
+        let is_trusted =
+            matches!(work, Operation::Leave { .. }) && self.env.authorizer.trusts_peers;
+        (if is_trusted { &[] } else { permissions }, what)
+    }
+
     /// Takes the caller's credentials, and checks them against this node's credential store.
     pub(crate) async fn admit(
         &self,
         forwarded: &mut ForwardedRequest,
     ) -> Result<Client, LeaderError> {
-        let (permissions, what) = forwarded.work.permissions();
+        let (permissions, what) = self.permissions(&forwarded.work);
         let caller = forwarded.caller.take();
         let address = forwarded.address;
         let mut client = self.env.authorizer.log_in(caller, address).await;

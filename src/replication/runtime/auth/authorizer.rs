@@ -22,6 +22,9 @@ pub struct Authorizer {
     pub events: Arc<Events>,
     /// `None` for the cluster and its default database, where a token grants nothing.
     pub scope: Option<Box<dyn DatabaseScope>>,
+    /// Whether the transport authenticates every peer. Such a peer can already read and change all
+    /// data, so it needs no user to join or leave the cluster.
+    pub trusts_peers: bool,
 }
 
 impl Authorizer {
@@ -39,6 +42,7 @@ impl Authorizer {
             audit,
             events: Arc::default(),
             scope: None,
+            trusts_peers: false,
         }
     }
 
@@ -50,6 +54,7 @@ impl Authorizer {
             audit: Arc::clone(&self.audit),
             events: Arc::clone(&self.events),
             scope: Some(scope),
+            trusts_peers: self.trusts_peers,
         }
     }
 

@@ -89,6 +89,8 @@ checks! {
     AutoBackup = "auto_backup",
     /// The users file or the HTTP certificate has changed, and cannot be loaded.
     Credentials = "credentials",
+    /// The cluster would not admit the node again, because of its `--join-as`.
+    JoinUser = "join_user",
     /// The certificate for connections between nodes, or its CA, expires soon or is not valid.
     NodeCertificate = "node_certificate",
     /// The HTTP certificate, or the CA for clients, expires soon or is not valid.
@@ -156,6 +158,7 @@ impl Check {
             | Self::Contention
             | Self::Runaway
             | Self::Checkpoint
+            | Self::JoinUser
             | Self::LogOutput
             | Self::Clock
             | Self::ForeignKeys

@@ -93,10 +93,9 @@ impl<'a> Judge<'a> {
                 }
             };
             if let Some(stop) = self.health.stop.get_mut(node)
-                && finding.check == Check::Divergence
+                && let Some((_, reason)) = FORBID_WIPE.iter().find(|(it, _)| finding.check == *it)
             {
-                let reason = || "it may have commits that the other nodes lack".to_owned();
-                stop.lower(Verdict::NotIntended, reason);
+                stop.lower(Verdict::NotIntended, || (*reason).to_owned());
             }
             if let Some(Effect::Breaks(promise)) = finding.effect() {
                 self.health.promises[promise].lower(Verdict::Broken, reason);
@@ -435,6 +434,14 @@ impl<'a> Judge<'a> {
 
 /// The fewest voters of which one can be lost.
 const REDUNDANT_SIZE: usize = 3;
+/// The checks whose failure means that a node must keep its data, each with the reason.
+const FORBID_WIPE: [(Check, &str); 2] = [
+    (
+        Check::Divergence,
+        "it may have commits that the other nodes lack",
+    ),
+    (Check::JoinUser, "its --join-as would not let it join again"),
+];
 /// Leaves time for a second election, as after a recent restart, within the promised 30 s.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 const UNARCHIVED_CRITICAL_AGE: Duration = Duration::from_secs(300);

@@ -23,6 +23,7 @@ use crate::server::state::{Server, ServerResources};
 use crate::server::tunnel::{self, TUNNELS_MAX};
 use crate::telemetry::certificates;
 use crate::telemetry::history::{self, History};
+use crate::telemetry::join_user;
 use crate::telemetry::latency::RequestLatency;
 use crate::telemetry::otlp::{Exporter, RequestTracer};
 use wallaby_host::Host;
@@ -236,6 +237,7 @@ async fn refresh(server: Arc<Server>) {
         return;
     }
     certificates::report(&server);
+    join_user::report(&server).await;
     let mut are_users_valid = true;
     let mut is_certificate_valid = true;
     loop {
@@ -250,6 +252,9 @@ async fn refresh(server: Arc<Server>) {
         };
         let (users, certificate) = blocking(reload).await;
         certificates::report(&server);
+        if users == Some(true) {
+            join_user::report(&server).await;
+        }
         are_users_valid = users.unwrap_or(are_users_valid);
         is_certificate_valid = certificate.unwrap_or(is_certificate_valid);
         let cause = match (are_users_valid, is_certificate_valid) {

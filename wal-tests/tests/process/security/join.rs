@@ -1,11 +1,12 @@
 //! Joining and bootstrapping a cluster that has authentication enabled.
 
 use serde_json::json;
+use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
 
-use crate::security::users::{UsersFile, harness_user, user};
+use crate::security::users::{UsersFile, harness_user, hashed, user};
 
 fn members() -> UsersFile {
     UsersFile::new(&json!([
@@ -172,5 +173,77 @@ fn join_as_requires_plaintext_password() {
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(1), "{error}");
         assert!(error.contains(expected), "{error}");
+    }
+}
+
+fn count_members(cluster: &ProcessCluster, node: usize) -> usize {
+    let nodes = cluster.client().json(cluster.address(node), "/nodes");
+    nodes.unwrap().as_object().unwrap().len()
+}
+
+#[test]
+fn nodes_with_a_cluster_key_need_no_user() {
+    let file = members();
+    let key = file.path.with_file_name("cluster.key");
+    let key = key.to_str().unwrap();
+    assert!(process::run(&["keygen", key]).status.success());
+    let leaves = "-raft-cluster-remove-shutdown";
+    let flags = ["-auth", file.text(), "-cluster-key", key, leaves];
+    let mut cluster = ProcessCluster::start(2, &Formation::Expect, &flags);
+    let leader = cluster.wait_leader();
+    cluster.stop(1 - leader);
+    assert_eq!(count_members(&cluster, leader), 1);
+    // A user that was once needed does no harm.
+    std::fs::remove_dir_all(cluster.data_dir(1 - leader)).unwrap();
+    add(&mut cluster, 1 - leader, &["-join-as", "guest"]);
+    cluster.start_node(1 - leader);
+    cluster.wait_ready(1 - leader);
+    assert!(!cluster.log_text(1 - leader).contains("join_user"));
+    cluster.assert_healthy_logs();
+}
+
+#[test]
+fn certificate_replaces_the_user_only_if_it_is_verified() {
+    let file = members();
+    let files = Files::new(&CertificateAuthority::new("nodes"));
+    let flags = [&["-auth", file.text()], &files.node_flags()[..]].concat();
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &flags);
+    cluster
+        .arguments(0)
+        .retain(|it| it != "-node-verify-client");
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    cluster.start_node(1);
+    cluster.wait_log(0, "rejected unauthorized join request");
+    cluster.stop(1);
+    cluster.stop(0);
+    add(&mut cluster, 0, &["-node-verify-client"]);
+    cluster.start_all(&Formation::Join);
+    assert_eq!(count_members(&cluster, 0), 2);
+}
+
+#[test]
+fn node_that_could_not_join_again_must_not_be_wiped() {
+    let users = |password: &str, permission: &str| {
+        let member = json!({"username": "member", "password": password, "perms": [permission]});
+        json!([harness_user(), member])
+    };
+    let file = UsersFile::new(&users("first", "join"));
+    let flags = ["-auth", file.text(), "-join-as", "member"];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
+    for (users, expected) in [
+        (users("second", "join"), "has another password"),
+        (users(&hashed("first"), "join"), "can be stopped or wiped"),
+        (users("first", "query"), "lacks the permission join"),
+    ] {
+        file.replace(&users.to_string());
+        cluster.wait(expected, |cluster| {
+            let output = process::run(&["status", "-stop=node2", "-host", cluster.address(0)]);
+            let text = String::from_utf8(output.stdout).unwrap();
+            let has_verdict = expected.contains("wiped") || text.contains("not let it join again");
+            (has_verdict && text.contains(expected))
+                .then_some(())
+                .ok_or(text)
+        });
     }
 }
