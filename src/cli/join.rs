@@ -2,8 +2,8 @@
 //! addresses.
 //!
 //! The target's `/status` endpoint is queried as the `--join-as` user. An HTTPS certificate is
-//! verified against `--http-ca-cert` or, without that flag, against the public web CAs. A node that
-//! requires client certificates cannot be queried; give its Raft address instead.
+//! verified against `--http-ca-cert` or, without that flag, against the system's trust store. A
+//! node that requires client certificates cannot be queried; give its Raft address instead.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ enum LookupError {
     #[error(transparent)]
     Http(#[from] Box<ureq::Error>),
     #[error(transparent)]
-    Tls(#[from] Box<wallaby_client::ClientError>),
+    Tls(#[from] wallaby_transport::ClientTlsError),
     #[error("the node advertises {0}, as this node does; set --raft-adv-addr on both")]
     OwnAddress(String),
     #[error("unexpected response {0}")]
@@ -171,13 +171,12 @@ impl fmt::Debug for UrlDiscovery {
 
 /// Reads the target's Raft address from its `/status` endpoint.
 fn lookup(target: &str, options: &Targets) -> Result<String, LookupError> {
-    let tls = wallaby_client::tls_config(options.ca_file.as_deref());
+    let tls = wallaby_client::Tls::new("--http-ca-cert", options.ca_file.as_deref())?;
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(options.interval))
-        .tls_config(tls.map_err(Box::new)?)
         .build();
     let url = format!("{target}/status?key=cluster");
-    let mut request = ureq::Agent::from(config).get(url);
+    let mut request = tls.agent(config).get(url);
     if let Some(credentials) = &options.credentials {
         let plain = format!("{}:{}", credentials.username, credentials.password);
         request = request.header("Authorization", format!("Basic {}", STANDARD.encode(plain)));

@@ -29,6 +29,24 @@ pub struct CertificatePair {
 }
 
 impl CertificatePair {
+    /// A certificate for 127.0.0.1 as `openssl req -x509` makes it: self-signed, and marked as a CA.
+    /// `change` may modify its parameters first.
+    ///
+    /// # Panics
+    ///
+    /// If the modified parameters are invalid.
+    #[must_use]
+    pub fn self_signed(change: impl FnOnce(&mut CertificateParams)) -> Self {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect(WELL_FORMED);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        change(&mut params);
+        let key = KeyPair::generate().expect(WELL_FORMED);
+        Self {
+            certificate: params.self_signed(&key).expect(WELL_FORMED).pem(),
+            key: key.serialize_pem(),
+        }
+    }
+
     fn parsed(&self) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let chain = CertificateDer::from_pem_slice(self.certificate.as_bytes());
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());

@@ -19,9 +19,10 @@ use ureq::{Agent, Body};
 
 use crate::cluster_flags::ClusterFlags;
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
-use crate::error::ClientError;
+use crate::error::{ClientError, UsageError};
 use crate::request::{self, Content, Request};
-use crate::{address, tls};
+use crate::address;
+use crate::tls::Tls;
 
 /// A blocking client for one cluster.
 pub struct Cluster {
@@ -67,8 +68,8 @@ impl Cluster {
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .timeout_connect(Some(CONNECT_TIMEOUT))
-            .tls_config(tls::config(flags.ca_cert.as_deref())?)
             .build();
+        let tls = Tls::new("--ca-cert", flags.ca_cert.as_deref()).map_err(UsageError::CaFile)?;
         let (mut nodes, authorization) = flags.nodes_and_authorization()?;
         let mut headers = Vec::from_iter(authorization.map(|value| ("authorization", value)));
         // A release without named databases ignores the header, and rejects the path.
@@ -83,7 +84,7 @@ impl Cluster {
             }
         }
         Ok(Self {
-            connection: Connection::new(config, headers),
+            connection: Connection::new(config, tls, headers),
             nodes: RefCell::new(nodes),
         })
     }

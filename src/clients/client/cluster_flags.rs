@@ -49,7 +49,7 @@ pub struct ClusterFlags {
     #[arg(long, env = "WALLABY_TOKEN", hide_env_values = true, value_name = "TOKEN",
         value_parser = NonEmptyStringValueParser::new())]
     pub token: Option<String>,
-    /// CA certificates (PEM) for verifying https:// nodes (default: the public web CAs).
+    /// Certificates (PEM) of https:// nodes, or of their CA (default: the system's trust store).
     #[arg(long, value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
 }

@@ -18,10 +18,12 @@ use ureq::{Agent, Body, Timeout};
 use crate::address;
 use crate::error::{ClientError, ConnectionError};
 use crate::request::{self, Content, Request};
+use crate::tls::Tls;
 
 /// A pool of HTTP connections to the nodes.
 pub(crate) struct Connection {
     config: Config,
+    tls: Tls,
     agent: RefCell<Agent>,
     /// Sent with every request.
     headers: Vec<(&'static str, String)>,
@@ -46,10 +48,11 @@ pub(crate) enum Attempt<T> {
 }
 
 impl Connection {
-    pub(crate) fn new(config: Config, headers: Vec<(&'static str, String)>) -> Self {
+    pub(crate) fn new(config: Config, tls: Tls, headers: Vec<(&'static str, String)>) -> Self {
         Self {
-            agent: RefCell::new(config.clone().into()),
+            agent: RefCell::new(tls.agent(config.clone())),
             config,
+            tls,
             headers,
             cancel_flag: Arc::default(),
         }
@@ -65,13 +68,13 @@ impl Connection {
         headers.retain(|(name, _)| *name != "x-namespace");
         Self {
             cancel_flag: Arc::clone(&self.cancel_flag),
-            ..Self::new(self.config.clone(), headers)
+            ..Self::new(self.config.clone(), self.tls.clone(), headers)
         }
     }
 
     /// A new pool with the same headers, and a cancel flag of its own.
     pub(crate) fn detached(&self) -> Self {
-        Self::new(self.config.clone(), self.headers.clone())
+        Self::new(self.config.clone(), self.tls.clone(), self.headers.clone())
     }
 
     /// The flag that cancels the active request when set.
@@ -189,7 +192,8 @@ impl Connection {
 
     /// Closes all connections, which also unblocks the threads that wait on them.
     pub(crate) fn close_all(&self) {
-        self.agent.replace(self.config.clone().into()).shutdown();
+        let agent = self.tls.agent(self.config.clone());
+        self.agent.replace(agent).shutdown();
     }
 }
 
@@ -204,11 +208,12 @@ fn rejection<T>(response: Response<Body>) -> Attempt<T> {
 /// Decides whether a request that failed with `error` can have reached the node.
 fn classify<T>(error: ureq::Error) -> Attempt<T> {
     if let Some(rustls::Error::InvalidCertificate(defect)) = tls_error(&error) {
-        use rustls::CertificateError::{ExpiredContext, NotValidYetContext};
+        use rustls::CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
         Attempt::NotSent(match defect {
             ExpiredContext { .. } | NotValidYetContext { .. } => {
                 ConnectionError::CertificateDates(error.into())
             }
+            NotValidForNameContext { .. } => ConnectionError::CertificateName(error.into()),
             _ => ConnectionError::Certificate(error.into()),
         })
     } else if is_connect_error(&error) {

@@ -200,8 +200,11 @@ pub enum ClientError {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The node's TLS certificate failed verification.
-    #[error("{0}; specify the CA that issued it with --ca-cert FILE")]
+    #[error("{0}; --ca-cert must name the node's certificate, or the CA that issued it")]
     Certificate(Box<ureq::Error>),
+    /// The node's TLS certificate is for another host.
+    #[error("{0}; use a name that is in the subjectAltName of the node's --http-cert, or add one")]
+    CertificateName(Box<ureq::Error>),
     /// The node's TLS certificate has expired, or is not valid yet.
     #[error("{0}; renew the node's --http-cert, unless this machine's clock is wrong")]
     CertificateDates(Box<ureq::Error>),
@@ -276,9 +279,9 @@ pub enum UsageError {
     /// `archive select` has no `--timeline`.
     #[error("select needs --timeline N; `wallaby restore URL --list` shows the timelines")]
     MissingTimeline,
-    /// The CA file contains no certificate.
-    #[error("{} contains no PEM certificate", .0.display())]
-    NoCertificate(PathBuf),
+    /// The CA file is unreadable, or contains no usable certificate.
+    #[error(transparent)]
+    CaFile(wallaby_transport::ClientTlsError),
     /// This user was given without a password, and the prompt failed.
     #[error(
         "cannot read the password of {0} from a terminal: {1}; without a terminal, set \

@@ -41,4 +41,4 @@ pub use crate::cluster_flags::ClusterFlags;
 pub use crate::error::{ClientError, ConnectionError, CsvError, ShellError, UsageError};
 pub use crate::prompt::password as prompt_password;
 pub use crate::switch::{InvalidSwitch, switch};
-pub use crate::tls::config as tls_config;
+pub use crate::tls::Tls;

@@ -1,30 +1,131 @@
-//! TLS configuration for connecting to https:// nodes.
+//! Connects ureq to https:// nodes with the TLS settings that the mount uses too.
+//!
+//! ureq's own TLS accepts a list of CAs but no verifier, so it cannot trust a node's self-signed
+//! certificate.
 
-use std::fs;
+use std::io::{self, Read as _, Write as _};
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use ureq::Agent;
+use ureq::config::Config;
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{
+    Buffers, ConnectProxyConnector, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout,
+    TcpConnector, Transport, TransportAdapter,
+};
 
-use crate::error::{ClientError, UsageError};
+use wallaby_transport::{ClientTls, ClientTlsError};
 
-/// Returns a configuration that trusts the CAs in `ca_file` or, without one, the public web CAs.
-///
-/// # Errors
-/// The file cannot be read, or contains no PEM certificate.
-pub fn config(ca_file: Option<&Path>) -> Result<TlsConfig, ClientError> {
-    let Some(file) = ca_file else {
-        return Ok(TlsConfig::default());
-    };
-    let pem = fs::read(file).map_err(ClientError::file(file))?;
-    let certificates: Vec<_> = parse_pem(&pem)
-        .filter_map(|item| match item {
-            Ok(PemItem::Certificate(certificate)) => Some(certificate),
-            _ => None,
-        })
-        .collect();
-    if certificates.is_empty() {
-        return Err(UsageError::NoCertificate(file.to_owned()).into());
+/// The certificates that a client trusts. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    settings: ClientTls,
+    config: Arc<OnceLock<Arc<ClientConfig>>>,
+}
+
+impl Tls {
+    /// Trusts the certificates in `ca_file`, which `flag` names, or else the system's trust store.
+    ///
+    /// # Errors
+    /// The file cannot be read, or contains no usable certificate.
+    pub fn new(flag: &'static str, ca_file: Option<&Path>) -> Result<Self, ClientTlsError> {
+        let tls = Self {
+            settings: ClientTls {
+                ca_file: ca_file.map(Path::to_owned),
+                identity: None,
+                verifies: true,
+                setting_names: [flag, "", ""],
+            },
+            config: Arc::default(),
+        };
+        // The system's trust store is slow to read, so it waits for the first https:// node.
+        if ca_file.is_some() {
+            tls.config()?;
+        }
+        Ok(tls)
     }
-    let roots = RootCerts::new_with_certs(&certificates);
-    Ok(TlsConfig::builder().root_certs(roots).build())
+
+    /// A new pool of connections.
+    #[must_use]
+    pub fn agent(&self, config: Config) -> Agent {
+        let connector = ConnectProxyConnector::default()
+            .chain(TcpConnector::default())
+            .chain(self.clone());
+        Agent::with_parts(config, connector, DefaultResolver::default())
+    }
+
+    fn config(&self) -> Result<Arc<ClientConfig>, ClientTlsError> {
+        if let Some(config) = self.config.get() {
+            return Ok(Arc::clone(config));
+        }
+        let config = Arc::new(self.settings.config()?);
+        Ok(Arc::clone(self.config.get_or_init(|| config)))
+    }
+}
+
+impl<In: Transport> Connector<In> for Tls {
+    type Out = Either<In, Box<dyn Transport>>;
+
+    fn connect(
+        &self,
+        details: &ConnectionDetails<'_>,
+        chained: Option<In>,
+    ) -> Result<Option<Self::Out>, ureq::Error> {
+        let transport = match chained {
+            Some(transport) if details.needs_tls() && !transport.is_tls() => transport,
+            other => return Ok(other.map(Either::A)),
+        };
+        let host = details.uri.host().unwrap_or_default();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(|_| ureq::Error::Tls("invalid host name"))?;
+        let mut connection = ClientConnection::new(self.config().map_err(io::Error::other)?, name)?;
+        let mut socket = TransportAdapter::new(transport, Arc::clone(&details.current_time));
+        socket.set_timeout(details.timeout);
+        connection.complete_io(&mut socket)?;
+        let config = details.config;
+        Ok(Some(Either::B(Box::new(TlsTransport {
+            buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
+            stream: StreamOwned::new(connection, socket),
+        }))))
+    }
+}
+
+struct TlsTransport<T: Transport> {
+    buffers: LazyBuffers,
+    stream: StreamOwned<ClientConnection, TransportAdapter<T>>,
+}
+
+impl<T: Transport> Transport for TlsTransport<T> {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        &mut self.buffers
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        Ok(self.stream.write_all(&self.buffers.output()[..amount])?)
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        self.stream.sock.set_timeout(timeout);
+        let amount = self.stream.read(self.buffers.input_append_buf())?;
+        self.buffers.input_appended(amount);
+        Ok(amount > 0)
+    }
+
+    fn is_open(&mut self) -> bool {
+        self.stream.sock.get_mut().is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        true
+    }
+}
+
+impl<T: Transport> std::fmt::Debug for TlsTransport<T> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.stream.sock.get_ref().fmt(formatter)
+    }
 }

@@ -1,18 +1,21 @@
-//! The TLS settings for a connection to a service outside the cluster.
+//! The TLS settings for a connection to a node's HTTP API, or to a service outside the cluster.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::ClientConfig;
+use rustls::client::WebPkiServerVerifier;
+use rustls::crypto::CryptoProvider;
 
 use super::pem::{self, PemError};
 use super::pki::system_root_store;
-use super::verifiers::NoServerVerification;
+use super::verifiers::{NamedCertificateVerifier, NoServerVerification};
 
 /// How a client verifies a server, and identifies itself to it.
 #[derive(Clone, Debug)]
 pub struct ClientTls {
-    /// The CA certificates (PEM), or `None` for the operating system's trust store.
+    /// The CA certificates or the server's own (PEM), or `None` for the operating system's trust
+    /// store.
     pub ca_file: Option<PathBuf>,
     /// The client certificate and its private key (PEM), for mutual TLS.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -49,7 +52,10 @@ impl ClientTls {
             _ if !self.verifies => builder
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(NoServerVerification(provider))),
-            Some(file) => builder.with_root_certificates(read(ca_name, file, pem::root_store)?),
+            Some(file) => {
+                let verifier = read(ca_name, file, |file| verifier(file, provider))?;
+                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+            }
             None => builder.with_root_certificates(system_root_store()),
         };
         let Some((certificate, key)) = &self.identity else {
@@ -61,10 +67,22 @@ impl ClientTls {
     }
 }
 
+fn verifier(
+    ca_file: &Path,
+    provider: Arc<CryptoProvider>,
+) -> Result<NamedCertificateVerifier, PemError> {
+    let roots = Arc::new(pem::root_store(ca_file)?);
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider).build();
+    Ok(NamedCertificateVerifier {
+        verifier: verifier.map_err(PemError::Verifier)?,
+        named: pem::certificates(ca_file)?,
+    })
+}
+
 fn read<T>(
     setting: &'static str,
     file: &Path,
-    parse: fn(&Path) -> Result<T, PemError>,
+    parse: impl FnOnce(&Path) -> Result<T, PemError>,
 ) -> Result<T, ClientTlsError> {
     parse(file).map_err(|error| ClientTlsError::File(setting, file.to_owned(), error))
 }

@@ -1,10 +1,14 @@
-//! Custom rustls certificate verifiers: common name checks, and no verification.
+//! Custom rustls certificate verifiers: common name checks, named certificates, and no
+//! verification.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
@@ -109,6 +113,62 @@ impl ServerCertVerifier for CommonNameServerVerifier {
     }
 
     delegate_signature_checks!();
+}
+
+/// Wraps a verifier, and also accepts a server that presents exactly one of the `named`
+/// certificates. `openssl req -x509` marks its certificates as CAs, which rustls otherwise rejects
+/// for a server.
+#[derive(Debug)]
+pub(super) struct NamedCertificateVerifier {
+    pub(super) verifier: Arc<dyn ServerCertVerifier>,
+    pub(super) named: Vec<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for NamedCertificateVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if !self.named.contains(end_entity) {
+            let verifier = &self.verifier;
+            return verifier.verify_server_cert(
+                end_entity,
+                intermediates,
+                server_name,
+                ocsp_response,
+                now,
+            );
+        }
+        check_validity(end_entity, now)?;
+        verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    delegate_signature_checks!();
+}
+
+fn check_validity(
+    certificate: &CertificateDer<'_>,
+    time: UnixTime,
+) -> Result<(), CertificateError> {
+    let parsed = x509_parser::parse_x509_certificate(certificate);
+    let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;
+    let validity = parsed.validity();
+    let [not_before, not_after] = [validity.not_before, validity.not_after].map(|limit| {
+        let seconds = u64::try_from(limit.timestamp()).unwrap_or(0);
+        UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+    });
+    if time < not_before {
+        return Err(CertificateError::NotValidYetContext { time, not_before });
+    }
+    if time > not_after {
+        return Err(CertificateError::ExpiredContext { time, not_after });
+    }
+    Ok(())
 }
 
 /// Accepts every certificate; still checks that the server holds its private key.

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
 use serde_json::json;
-use wal_tests::certificates::{CertificateAuthority, Files};
+use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::mount::{Mount, wait};
 use wal_tests::scratch;
@@ -98,6 +98,14 @@ fn mount_verifies_certificates() {
     }
     let [trusted, other] = ["one", "other"].map(|it| Files::new(&CertificateAuthority::new(it)));
     let mut cluster = ProcessCluster::prepare(2, &Formation::Expect, &trusted.flags());
+    // The second node has a self-signed certificate, which the mounts name beside the CA.
+    let pair = CertificatePair::self_signed(|_| ());
+    other.put(&pair);
+    let bundle = fs::read_to_string(&trusted.authority).unwrap() + &pair.certificate;
+    fs::write(&trusted.authority, bundle).unwrap();
+    for flag in other.flags().chunks(2) {
+        crate::health::set_flag(&mut cluster, 1, flag[0], Some(flag[1]));
+    }
     let spawn = |node: usize, files: &Files| {
         let host = format!("https://{}", cluster.address(node));
         let flags = ["-ca-cert", files.authority.to_str().unwrap()];

@@ -1,9 +1,14 @@
 //! HTTPS: TLS versions, ALPN, client certificates and certificate reloading.
 
 use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
 use std::sync::Arc;
 
-use rustls::ClientConfig;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig, ServerConnection};
 use serde_json::Value;
 use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -332,4 +337,73 @@ fn invalid_http_tls_files_prevent_startup() {
         assert!(error.contains(expected), "{expected:?} is not in {error}");
         assert!(!data.exists());
     }
+}
+
+/// Runs a command against a server that presents the certificate of `pair` and signs with its key,
+/// whether or not they match. Returns the command's error, unless the handshake succeeds.
+fn handshake(pair: &CertificatePair, command: &mut Command) -> Result<(), String> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let certificate = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
+    let key = provider.key_provider.load_private_key(key).unwrap();
+    let resolver = SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key));
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(resolver));
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    let config = Arc::new(config);
+    std::thread::spawn(move || {
+        for mut socket in listener.incoming().flatten() {
+            let mut connection = ServerConnection::new(Arc::clone(&config)).unwrap();
+            let mut stream = rustls::Stream::new(&mut connection, &mut socket);
+            if stream.read(&mut [0; 4096]).is_ok() {
+                let _ = stream.write_all(b"HTTP/1.1 400 No\r\ncontent-length: 7\r\n\r\nreached");
+            }
+        }
+    });
+    let output = command.args(["-host", &url]).output().unwrap();
+    let error = String::from_utf8(output.stderr).unwrap();
+    error.contains("reached").then_some(()).ok_or(error)
+}
+
+#[test]
+fn commands_accept_exactly_the_named_certificate() {
+    let dir = scratch::on_disk();
+    let file = dir.path().join("named.crt");
+    let connect = |named: &CertificatePair, presented: &CertificatePair| {
+        std::fs::write(&file, &named.certificate).unwrap();
+        let mut command = Command::new(process::binary());
+        handshake(presented, command.args(["members", "-ca-cert"]).arg(&file))
+    };
+    let [good, other] = [(); 2].map(|()| CertificatePair::self_signed(|_| ()));
+    assert_eq!(connect(&good, &good), Ok(()));
+    let stolen = CertificatePair {
+        certificate: good.certificate.clone(),
+        key: other.key.clone(),
+    };
+    let expired = CertificatePair::self_signed(expires_in(-1));
+    let early = CertificatePair::self_signed(|it| it.not_before = rcgen::date_time_ymd(3000, 1, 1));
+    let misnamed = CertificatePair::self_signed(|it| it.subject_alt_names.clear());
+    for (named, presented, expected) in [
+        (&good, &other, "--ca-cert must name"),
+        (&good, &stolen, "BadSignature"),
+        (&expired, &expired, "certificate expired"),
+        (&early, &early, "not valid yet"),
+        (&misnamed, &misnamed, "subjectAltName of the node's"),
+    ] {
+        let error = connect(named, presented).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn commands_use_the_trust_store_of_the_system() {
+    let authority = CertificateAuthority::new("company");
+    let files = Files::new(&authority);
+    let mut command = Command::new(process::binary());
+    command.arg("members").env("SSL_CERT_FILE", &files.authority);
+    assert_eq!(handshake(&authority.issue("server"), &mut command), Ok(()));
 }
