@@ -37,6 +37,7 @@ mod otlp_flags;
 mod overview;
 mod rqlited_flags;
 mod serve;
+mod shared_flags;
 mod store_flags;
 mod stores;
 mod timing_flags;
@@ -81,6 +82,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         return usage_error(&error);
     }
     let backups = backup_settings::from_arguments(&normalised);
+    let shared_flags = shared_flags::from_arguments(&normalised);
     let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
         Ok(line) => line,
         Err(error) if !output::is_json() => error.exit(),
@@ -118,6 +120,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
                 config.host.database.backups = backups;
+                config.http.publish_flags(shared_flags);
                 if line.json {
                     config.log.format = logging::LogFormat::Json;
                 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use wallaby_http::auth::users::{self, Users, UsersError};
-use wallaby_http::{HttpOptions, Tls, TlsError, TlsOptions};
+use wallaby_http::{HttpOptions, Report, Tls, TlsError, TlsOptions};
 use wallaby_runtime::auth::{CredentialStore as _, Credentials, Permission};
 
 use crate::cli::backup_settings::OFF;
@@ -103,6 +103,12 @@ impl HttpConfig {
                 ..HttpOptions::default()
             },
         })
+    }
+
+    /// Adds the flags that a new node needs to `/status`, for `wallaby members add`.
+    pub(crate) fn publish_flags(&mut self, flags: Vec<String>) {
+        let report = Report::new("shared_flags", move || flags.clone().into());
+        self.options.reports.push(report);
     }
 
     /// Loads the users file, the certificates and the join password.

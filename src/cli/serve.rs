@@ -8,7 +8,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout_at;
 
 use wallaby_host::Host;
-use wallaby_http::{HttpOptions, Report};
+use wallaby_http::Report;
 use wallaby_ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
@@ -264,11 +264,9 @@ async fn serve(
     let webhook = config
         .webhook
         .map(|options| Webhook::start(database, options));
-    let options = HttpOptions {
-        queue: config.queue,
-        reports: reports(discovery, webhook.as_ref()),
-        ..http.options
-    };
+    let mut options = http.options;
+    options.queue = config.queue;
+    options.reports.extend(reports(discovery, webhook.as_ref()));
     let maintenance = Maintenance::start(database, config.maintenance);
     let restorer = stores.restorer();
     let (archiver, backups) = stores.start(database);

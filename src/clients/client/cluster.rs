@@ -17,11 +17,11 @@ use serde_json::Value;
 use ureq::http::{Method, Response, StatusCode};
 use ureq::{Agent, Body};
 
+use crate::address;
 use crate::cluster_flags::ClusterFlags;
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
 use crate::error::{ClientError, UsageError};
 use crate::request::{self, Content, Request};
-use crate::address;
 use crate::tls::Tls;
 
 /// A blocking client for one cluster.

@@ -208,7 +208,9 @@ fn rejection<T>(response: Response<Body>) -> Attempt<T> {
 /// Decides whether a request that failed with `error` can have reached the node.
 fn classify<T>(error: ureq::Error) -> Attempt<T> {
     if let Some(rustls::Error::InvalidCertificate(defect)) = tls_error(&error) {
-        use rustls::CertificateError::{ExpiredContext, NotValidForNameContext, NotValidYetContext};
+        use rustls::CertificateError::{
+            ExpiredContext, NotValidForNameContext, NotValidYetContext,
+        };
         Attempt::NotSent(match defect {
             ExpiredContext { .. } | NotValidYetContext { .. } => {
                 ConnectionError::CertificateDates(error.into())

@@ -61,7 +61,8 @@ pub fn run(flags: &MembersFlags) -> Result<(), ClientError> {
     };
     if action == MembersAction::Add {
         let backup_flags = cluster.json("/status?key=health.backup_flags")?;
-        print_join_instructions(&members, &backup_flags);
+        let shared_flags = cluster.json("/status?key=shared_flags")?;
+        print_join_instructions(&members, &shared_flags, &backup_flags);
         return Ok(());
     }
     if action == MembersAction::Finalize {
@@ -144,38 +145,63 @@ fn remove(cluster: &Cluster, name: &str, force: bool) -> Result<(), ClientError>
 }
 
 /// Explains how to add a node. A node joins by starting with `--join`, so no request is needed.
-fn print_join_instructions(members: &[Member], backup_flags: &Value) {
+fn print_join_instructions(members: &[Member], shared_flags: &Value, backup_flags: &Value) {
     let addresses = members.iter().map(|member| escape_line(&member.addr));
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
-    let mut arguments = vec![addresses.join(",")];
-    let backup_flags = backup_flags.as_array().into_iter().flatten();
-    let backup_flags: Vec<_> = backup_flags.map(text).collect();
+    let words = |flags: &Value| Vec::from_iter(flags.as_array().into_iter().flatten().map(text));
+    let mut notes = vec!["It needs its own copy of each file that these flags name."];
+    if !shared_flags.is_array() {
+        notes.push("Add the security flags of the other nodes, which version 0.5.0 does not list.");
+    }
+    let (shared_flags, backup_flags) = (words(shared_flags), words(backup_flags));
+    let mut arguments = vec![shell_quote(&addresses.join(","))];
+    arguments.extend(shared_flags.iter().map(|flag| shell_quote(flag)));
+    if has_flag(&shared_flags, "--http-cert") || has_flag(&shared_flags, "--node-cert") {
+        notes.push("Its certificates must be valid for its own host.");
+    }
+    let admits = |name| has_flag(&shared_flags, name);
+    if admits("--auth")
+        && !["--cluster-key", "--node-verify-client", "--join-as"]
+            .map(admits)
+            .contains(&true)
+    {
+        arguments.push("--join-as USER --join-as-password-file FILE".to_owned());
+        notes.push("USER needs the permission join, and FILE has that user's password.");
+    }
     // The status has pairs of a flag, with one dash, and its value.
     for pair in backup_flags.chunks_exact(2) {
         arguments.push(format!("-{} {}", pair[0], shell_quote(&pair[1])));
     }
-    let credentials = if arguments.len() > 1 {
-        "\n\nThe node also needs the object store's credentials, and a copy of each file that \
-         these flags name."
-    } else {
-        ""
-    };
+    if !backup_flags.is_empty() {
+        notes.push("It also needs the object store's credentials.");
+    }
     let instructions = format!(
         "To add a node, run this on its machine, with its own ID and addresses:\
          \n\n  wallaby serve --node-id NAME --http-addr HOST:4001 --raft-addr HOST:4002 --join {} \
          data\
-         \n\nUse the same --cluster-key and --extensions-path as on the other nodes. For a read \
-         replica, add --raft-non-voter.{credentials}",
-        arguments.join(" ")
+         \n\n{}\nFor a read replica, add --raft-non-voter.\
+         \nIf `wallaby setup` wrote the cluster's files, run it with the new host instead.",
+        arguments.join(" "),
+        notes.join("\n")
     );
-    let json = json!({ "join": addresses, "backup_flags": backup_flags });
+    let json =
+        json!({ "join": addresses, "shared_flags": shared_flags, "backup_flags": backup_flags });
     report(instructions, &json);
+}
+
+/// Whether `flags`, each `--name` or `--name=value`, set the flag `name` without turning it off.
+fn has_flag(flags: &[String], name: &str) -> bool {
+    let pairs = flags
+        .iter()
+        .map(|flag| flag.split_once('=').unwrap_or((flag, "true")));
+    let last = pairs.rev().find(|(given, _)| *given == name);
+    last.is_some_and(|(_, value)| value != "off" && !matches!(switch(value), Ok(false)))
 }
 
 /// Quotes an argument for a POSIX shell if necessary. Archive URLs often contain `?` and `&`.
 fn shell_quote(word: &str) -> String {
     let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "-_./:".contains(character);
+        |character: char| character.is_ascii_alphanumeric() || "-_./:=,".contains(character);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();
     }

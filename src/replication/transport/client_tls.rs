@@ -54,7 +54,9 @@ impl ClientTls {
                 .with_custom_certificate_verifier(Arc::new(NoServerVerification(provider))),
             Some(file) => {
                 let verifier = read(ca_name, file, |file| verifier(file, provider))?;
-                builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
+                builder
+                    .dangerous()
+                    .with_custom_certificate_verifier(Arc::new(verifier))
             }
             None => builder.with_root_certificates(system_root_store()),
         };

@@ -247,3 +247,41 @@ fn node_that_could_not_join_again_must_not_be_wiped() {
         });
     }
 }
+
+#[test]
+fn command_of_members_add_joins_a_cluster_with_users() {
+    let file = members();
+    let dir = file.path.parent().unwrap();
+    let key = dir.join("the key");
+    assert!(
+        process::run(&["keygen", key.to_str().unwrap()])
+            .status
+            .success()
+    );
+    std::fs::write(dir.join("FILE"), "member-secret").unwrap();
+    for security in [
+        format!("-cluster-key={}", key.display()),
+        "-insecure-cluster".to_owned(),
+    ] {
+        let flags = ["-auth", file.text(), "-fk", &security];
+        let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &flags);
+        cluster.start_node(0);
+        cluster.wait_ready(0);
+        let printed = process::run(&["members", "add", "-host", cluster.address(0)]).stdout;
+        let printed = String::from_utf8(printed).unwrap();
+        let line = printed.lines().find_map(|it| it.strip_prefix("  wallaby "));
+        let line = line.unwrap().strip_suffix(" data").unwrap();
+        let line = line
+            .replace("HOST:4001", cluster.address(1))
+            .replace("HOST:4002", cluster.flag(1, "-raft-addr"))
+            .replace(" USER ", " member ");
+        assert!(line.contains(" --fk"), "{line}");
+        let mut command = std::process::Command::new("sh");
+        command
+            .args(["-c", &format!(r#"exec "$0" {line} "$1""#)])
+            .current_dir(dir);
+        command.args([process::binary(), cluster.data_dir(1)]);
+        let _node = process::Process::spawn(command, cluster.log_file(1));
+        cluster.wait_log(1, "joined the cluster");
+    }
+}

@@ -404,6 +404,8 @@ fn commands_use_the_trust_store_of_the_system() {
     let authority = CertificateAuthority::new("company");
     let files = Files::new(&authority);
     let mut command = Command::new(process::binary());
-    command.arg("members").env("SSL_CERT_FILE", &files.authority);
+    command
+        .arg("members")
+        .env("SSL_CERT_FILE", &files.authority);
     assert_eq!(handshake(&authority.issue("server"), &mut command), Ok(()));
 }
