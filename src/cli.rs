@@ -20,7 +20,6 @@ mod discovery_flags;
 mod extensions;
 mod flag_values;
 mod flags;
-mod hash_password;
 mod http_config;
 mod http_flags;
 mod init;
@@ -35,6 +34,8 @@ mod mount;
 mod node_tls_flags;
 mod otlp_flags;
 mod overview;
+mod password;
+mod private_file;
 mod rqlited_flags;
 mod serve;
 mod shared_flags;
@@ -43,6 +44,7 @@ mod stores;
 mod timing_flags;
 mod transaction_flags;
 mod usage_hint;
+mod user;
 mod version;
 
 use std::ffi::OsString;
@@ -103,7 +105,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Completions { shell } => exit_status(completions::run(shell)),
         Command::Database(flags) => exit_status(wallaby_client::database::run(&flags)),
         Command::Demo(flags) => demo::run(&flags),
-        Command::HashPassword => exit_status(hash_password::run()),
+        Command::HashPassword => exit_status(password::print_hash()),
         Command::Help { words } => exit_status(manual::run(&words)),
         Command::Import(flags) => exit_status(wallaby_client::import::run(&flags)),
         Command::Init(flags) => exit_status(wallaby_client::init::run(&flags)),
@@ -132,6 +134,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Status(flags) => exit_status(wallaby_client::status::run(&flags)),
         Command::Token(flags) => exit_status(wallaby_client::token::run(&flags)),
         Command::Top(flags) => exit_status(wallaby_client::top::run(&flags)),
+        Command::User(flags) => exit_status(user::run(&flags)),
         Command::Verify(flags) => exit_status(wallaby_client::verify::run(&flags)),
         Command::Version => exit_status(version::run()),
     }

@@ -23,6 +23,7 @@ use crate::cli::rqlited_flags::RqlitedFlags;
 use crate::cli::store_flags::StoreFlags;
 use crate::cli::timing_flags::TimingFlags;
 use crate::cli::transaction_flags::TransactionFlags;
+use crate::cli::user::UserFlags;
 
 /// The whole command line.
 #[derive(clap::Parser)]
@@ -115,6 +116,8 @@ pub(crate) enum Command {
     Top(wallaby_client::top::TopFlags),
     /// Issue or revoke the tokens of a named database.
     Token(wallaby_client::token::TokenFlags),
+    /// Add, list or remove the users of an --auth file, or change their passwords.
+    User(UserFlags),
     /// Maintain an archive: take a snapshot, select a timeline, manage keys.
     Archive(wallaby_client::archive_admin::ArchiveFlags),
     /// Check an archive's recovery window, and run a trial restore.

@@ -31,6 +31,7 @@ Back up and restore:
   archive        Maintain an archive
   verify         Check an archive with a trial restore
 Control access:
+  user           Add, list and remove users; change passwords
   keygen         Generate a cluster key
   hash-password  Hash a password for the --auth file
   token          Issue or revoke a database's tokens

@@ -68,7 +68,7 @@ pub(crate) fn note(text: impl Display) {
 }
 
 /// Prints a warning on stderr.
-pub(crate) fn warn(text: impl Display) {
+pub fn warn(text: impl Display) {
     let json = json!({ "warning": text.to_string() });
     diagnose(format_args!("warning: {text}"), &json);
 }

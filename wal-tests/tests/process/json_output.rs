@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 49] = [
+const EXAMPLES: [(&str, &str); 53] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -20,6 +20,10 @@ const EXAMPLES: [(&str, &str); 49] = [
     ("man-pages .", "/directory"),
     ("keygen", "/file"),
     ("hash-password", "/hash"),
+    ("user add ann -perms all", "/added"),
+    ("user password ann -generate", "/password"),
+    ("user list", "/0/username"),
+    ("user remove ann", "/removed"),
     (
         "mount -json -create -cache cache db -- sh -c echo${IFS}[1]",
         "/0",

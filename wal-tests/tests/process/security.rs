@@ -11,5 +11,6 @@ mod node_tls;
 mod permissions;
 pub(crate) mod raw;
 mod tls;
+mod user_command;
 mod user_limits;
 pub(crate) mod users;

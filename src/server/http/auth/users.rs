@@ -275,8 +275,8 @@ impl Users {
         let table = Table::new(path, &read(path)?, &key)?;
         if table.plain > 0 {
             tracing::warn!(file = %path.display(), users = table.plain,
-                "the users file contains plaintext passwords; hash them with \
-                 `wallaby hash-password`");
+                "the users file contains plaintext passwords; set them with \
+                 `wallaby user password`");
         }
         // Only a warning: some container secret mounts cannot restrict the file mode.
         let metadata = std::fs::metadata(path);
