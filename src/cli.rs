@@ -38,6 +38,7 @@ mod password;
 mod private_file;
 mod rqlited_flags;
 mod serve;
+mod setup;
 mod shared_flags;
 mod store_flags;
 mod stores;
@@ -130,6 +131,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
             }
             Err(error) => usage_error(&error),
         },
+        Command::Setup(flags) => exit_status(setup::run(&flags)),
         Command::Shell(flags) => exit_status(wallaby_client::shell::run(&flags)),
         Command::Status(flags) => exit_status(wallaby_client::status::run(&flags)),
         Command::Token(flags) => exit_status(wallaby_client::token::run(&flags)),

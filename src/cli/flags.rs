@@ -20,6 +20,7 @@ use crate::cli::memory_flags::MemoryFlags;
 use crate::cli::mount::{LeaseFlags, MountFlags};
 use crate::cli::node_tls_flags::NodeTlsFlags;
 use crate::cli::rqlited_flags::RqlitedFlags;
+use crate::cli::setup::SetupFlags;
 use crate::cli::store_flags::StoreFlags;
 use crate::cli::timing_flags::TimingFlags;
 use crate::cli::transaction_flags::TransactionFlags;
@@ -108,6 +109,9 @@ pub(crate) enum Command {
     Restore(wallaby_client::restore::RestoreFlags),
     /// Verify the files of all replicas on all nodes now, and repair them.
     Scrub(wallaby_client::scrub::ScrubFlags),
+    /// Write the configuration, keys, certificates and users of a secure cluster.
+    #[command(after_help = "See also `wallaby help setup-reference`.")]
+    Setup(SetupFlags),
     /// Run SQL interactively, from stdin or from arguments.
     Shell(wallaby_client::shell::ShellFlags),
     /// Show the cluster's health, with a remedy for each problem.

@@ -19,6 +19,7 @@ Work with data:
   lease          Move a mounted application to a standby
   changes        Print the change feed
 Operate a cluster:
+  setup          Write the files of a secure cluster
   init           Start a cluster: empty, as a recovery or as a copy
   status         Show the cluster's health
   top            Show the statements that cost the most

@@ -22,17 +22,25 @@ static TAKEN: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 /// If no free port is found.
 #[must_use]
 pub fn reserve(count: usize) -> Vec<u16> {
-    (0..count).map(|_| reserve_one()).collect()
+    (0..count).map(|_| reserve_consecutive(1)).collect()
 }
 
-fn reserve_one() -> u16 {
+/// Like [`reserve`], for `count` consecutive ports. Returns the first.
+///
+/// # Panics
+///
+/// If no such ports are found.
+#[must_use]
+pub fn reserve_consecutive(count: u16) -> u16 {
+    let take_free = |port| take(&format!("port-{port}")).filter(|_| is_free(port));
     for _ in 0..1000 {
         let port = random_port();
-        if let Some(taken) = take(&format!("port-{port}"))
-            && is_free(port)
+        if let Some(taken) = (port..port + count)
+            .map(take_free)
+            .collect::<Option<Vec<_>>>()
         {
             let mut all = TAKEN.lock().expect("the port list is poisoned");
-            all.push(taken);
+            all.extend(taken);
             return port;
         }
     }

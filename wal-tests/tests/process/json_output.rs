@@ -12,13 +12,14 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 53] = [
+const EXAMPLES: [(&str, &str); 54] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
     ("completions bash", "/script"),
     ("man-pages .", "/directory"),
     ("keygen", "/file"),
+    ("setup -out prod db1", "/hosts/0/config"),
     ("hash-password", "/hash"),
     ("user add ann -perms all", "/added"),
     ("user password ann -generate", "/password"),

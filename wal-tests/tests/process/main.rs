@@ -82,6 +82,7 @@ mod runbook;
 mod running_statements;
 mod schemas;
 mod security;
+mod setup;
 mod shell;
 mod shutdown;
 mod snapshot_transfer;

@@ -108,6 +108,7 @@ pub const MANUAL: &[Section] = &[
             embed!("databases"),
             embed!("mount-reference"),
             embed!("changes-reference"),
+            embed!("setup-reference"),
             embed!("cluster-reference"),
             embed!("security-reference"),
             embed!("monitoring-reference"),

@@ -1,0 +1,229 @@
+//! `wallaby setup`: the cluster that its files start, and what later runs keep.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+use wal_tests::certificates::CertificateAuthority;
+use wal_tests::mount::wait;
+use wal_tests::process::{Process, binary};
+use wal_tests::third_party::are_installed;
+use wal_tests::{ports, scratch};
+
+/// Runs `wallaby` in `dir`. Returns its output, and on failure also its error.
+fn run(dir: &Path, line: &str) -> Result<String, String> {
+    let mut command = Command::new(binary());
+    command
+        .args(line.split(' '))
+        .current_dir(dir)
+        .stdin(Stdio::null());
+    let output = command.output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    if output.status.success() {
+        return Ok(text);
+    }
+    Err(text + &String::from_utf8(output.stderr).unwrap())
+}
+
+fn setup(dir: &Path, arguments: &str) -> Value {
+    let line = format!("setup -json -out prod {arguments}");
+    serde_json::from_str(&run(dir, line.trim_end()).unwrap()).unwrap()
+}
+
+/// The content of each file below `dir`, by its relative path.
+fn files(dir: &Path) -> BTreeMap<String, String> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        if entry.path().is_dir() {
+            let inner = files(&entry.path()).into_iter();
+            found.extend(inner.map(|(inner, text)| (format!("{name}/{inner}"), text)));
+        } else {
+            found.insert(name, fs::read_to_string(entry.path()).unwrap());
+        }
+    }
+    found
+}
+
+/// Copies the folder of `host`, an entry of setup's result, to a "machine" of its own.
+fn deploy(dir: &Path, host: &Value) -> std::path::PathBuf {
+    let id = host["id"].as_str().unwrap();
+    let machine = dir.join(id);
+    fs::create_dir_all(&machine).unwrap();
+    for name in files(&dir.join("prod").join(id)).keys() {
+        fs::copy(dir.join("prod").join(id).join(name), machine.join(name)).unwrap();
+    }
+    machine
+}
+
+fn start(dir: &Path, host: &Value) -> Process {
+    let machine = deploy(dir, host);
+    let mut command = Command::new(binary());
+    command
+        .args(["serve", "-config", "wallaby.toml", "data"])
+        .current_dir(&machine);
+    Process::spawn(command, &machine.join("log"))
+}
+
+#[test]
+fn files_start_a_secure_cluster_that_later_runs_extend() {
+    let scratch = scratch::on_disk();
+    let (dir, prod) = (scratch.path(), &scratch.path().join("prod"));
+    let [a, b, c, d] = ["127.0.0.1", "127.0.0.1", "127.0.0.1", "127.0.0.1"]
+        .map(|name| format!("{name}:{}", ports::reserve_consecutive(2)));
+    let first = setup(
+        dir,
+        &format!("-archive file://{}/archive {a} {b} {c}", dir.display()),
+    );
+    let mut nodes = Vec::from_iter((0..3).map(|node| start(dir, &first["hosts"][node])));
+    run(dir, "init -config prod/admin.toml").unwrap();
+    let sql = "CREATE/**/TABLE/**/t(v);INSERT/**/INTO/**/t/**/VALUES(4242)";
+    run(dir, &format!("shell -config prod/app.toml {sql}")).unwrap();
+    for line in [
+        "backup b.db -config prod/app.toml",
+        &format!("members -host https://{a} -ca-cert prod/ca.crt"),
+    ] {
+        let error = run(dir, line).unwrap_err();
+        assert!(
+            error.contains("--user") || error.contains("permission"),
+            "{error}"
+        );
+    }
+
+    let before = files(prod);
+    let second = setup(dir, &d);
+    let after = files(prod);
+    for (name, text) in &before {
+        if name.ends_with("http.crt") {
+            assert_ne!(after[name], *text, "{name}");
+        } else if !name.ends_with(".toml") {
+            assert_eq!(after[name], *text, "{name}");
+        }
+    }
+    for name in after.keys().filter(|name| *name != "ca.crt") {
+        let mode = prod.join(name).metadata().unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600, "{name}");
+        assert!(name == "ca.key" || after[name] != after["ca.key"], "{name}");
+    }
+
+    // Only the first node gets its renewed certificate.
+    nodes.push(start(dir, &second["hosts"][3]));
+    let log = deploy(dir, &second["hosts"][0]).join("log");
+    wait("the renewed certificate", || {
+        fs::read_to_string(&log)
+            .unwrap()
+            .contains("reloaded the HTTP certificate")
+    });
+    let select = format!("shell -config prod/app.toml -host https://{d} SELECT*FROM/**/t");
+    wait("the new node", || {
+        run(dir, &select).is_ok_and(|rows| rows.contains("4242"))
+    });
+    let status = run(dir, "status -wait -json -config prod/admin.toml").unwrap();
+    let status: Value = serde_json::from_str(&status).unwrap();
+    assert_eq!(status["members"].as_array().unwrap().len(), 4, "{status}");
+    if are_installed(&["curl"]) {
+        let url = format!(
+            "{}/db/query?q=SELECT*FROM+t",
+            first["url"].as_str().unwrap()
+        );
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--cacert", "ca.crt", &url])
+            .current_dir(prod);
+        let output = curl.output().unwrap();
+        assert!(
+            String::from_utf8_lossy(&output.stdout).contains("4242"),
+            "{output:?}"
+        );
+    }
+}
+
+#[test]
+fn later_runs_keep_edits_and_lose_no_secret() {
+    let scratch = scratch::on_disk();
+    let (dir, prod) = (scratch.path(), &scratch.path().join("prod"));
+    for line in [
+        "",
+        " a b,c",
+        " a -archive bucket/path",
+        " a -remove b",
+        " a_1 a:1",
+    ] {
+        run(dir, &format!("setup -out prod{line}")).unwrap_err();
+        assert!(!prod.exists(), "{line}");
+    }
+    setup(dir, "a b");
+    let edited = format!("# Mine.\nfk = true\n{}", files(prod)["b/wallaby.toml"]);
+    fs::write(prod.join("b/wallaby.toml"), edited).unwrap();
+    run(dir, "user remove app -auth prod/users.json").unwrap();
+    setup(dir, "-remove a fd00::1 -archive s3://bucket/path");
+    let good = files(prod);
+    let config = &good["b/wallaby.toml"];
+    assert!(config.starts_with("# Mine.\nfk = true\n"), "{config}");
+    assert!(
+        config.contains(r#"join = ["b:4002", "[fd00::1]:4002"]"#),
+        "{config}"
+    );
+    assert!(config.contains("archive-key = "), "{config}");
+    assert!(!good["admin.toml"].contains("//a:"));
+    assert_eq!(good["b/users.json"], good["users.json"]);
+    for host in ["b", "fd00__1"] {
+        run(
+            dir,
+            &format!("serve -check-config -config prod/{host}/wallaby.toml data"),
+        )
+        .unwrap();
+    }
+
+    for (name, content, expected) in [
+        ("cluster.key", None, "cluster.key is missing"),
+        ("archive.key", None, "archive.key is missing"),
+        ("users.json", None, "users.json is missing"),
+        ("ca.key", None, "without ca.crt and ca.key"),
+        ("ca.crt", None, "without ca.crt and ca.key"),
+        (
+            "ca.key",
+            Some(&*good["b/http.key"]),
+            "is not the CA of ca.key",
+        ),
+        ("users.json", Some("["), "is invalid"),
+        ("b/users.json", Some("[]"), "differs from its original"),
+        ("b/archive.key", Some("other"), "differs from its original"),
+        (
+            "b/wallaby.toml",
+            Some("cluster-name = 'staging'"),
+            "another cluster name",
+        ),
+    ] {
+        match content {
+            Some(content) => fs::write(prod.join(name), content).unwrap(),
+            None => fs::remove_file(prod.join(name)).unwrap(),
+        }
+        let before = files(prod);
+        let error = run(dir, "setup -out prod c").unwrap_err();
+        assert!(error.contains(expected), "{name}: {error}");
+        assert!(files(prod) == before, "{name}");
+        fs::write(prod.join(name), &good[name]).unwrap();
+    }
+}
+
+#[test]
+fn own_certificates_are_kept() {
+    let scratch = scratch::on_disk();
+    let (dir, prod) = (scratch.path(), &scratch.path().join("prod"));
+    let own = CertificateAuthority::new("company").issue("a");
+    fs::create_dir_all(prod.join("a")).unwrap();
+    fs::write(prod.join("a/http.crt"), &own.certificate).unwrap();
+    fs::write(prod.join("a/http.key"), &own.key).unwrap();
+    fs::write(prod.join("users.json"), "[]").unwrap();
+    setup(dir, "a");
+    let found = files(prod);
+    assert_eq!(
+        (&found["a/http.crt"], &found["a/http.key"]),
+        (&own.certificate, &own.key)
+    );
+    assert!(!found.contains_key("ca.crt") && !found["admin.toml"].contains("ca-cert"));
+    assert_eq!(found["a/users.json"], "[]");
+}
