@@ -4,7 +4,6 @@
 //! can therefore restart during the restore, and can fetch a deleted named database weeks later.
 //! The file `init.json` has a [`SavedSource`], and `init.key` has the key that the operator sent.
 
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use wallaby_api::init::{ArchiveSummary, Purpose, Source};
 use wallaby_archive::{ArchiveKey, ClusterName, Origin, State, Store, TimelineTree};
 use wallaby_archive::{redact, timestamp};
 use wallaby_replica::write_durably;
-use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer};
+use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer, InitializerError};
 
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::config_error::ConfigError;
@@ -89,10 +88,7 @@ pub(crate) struct SourceInitializer {
 }
 
 impl Initializer for SourceInitializer {
-    fn check(
-        &self,
-        source: Option<&Source>,
-    ) -> Result<Option<ArchiveFacts>, Box<dyn Error + Send + Sync>> {
+    fn check(&self, source: Option<&Source>) -> Result<Option<ArchiveFacts>, InitializerError> {
         let Some(source) = source else {
             self.check_own_archive_is_empty()?;
             return Ok(None);
@@ -103,7 +99,7 @@ impl Initializer for SourceInitializer {
             .transpose()?)
     }
 
-    fn prepare(&self, source: Option<&Source>) -> Result<(), Box<dyn Error + Send + Sync>> {
+    fn prepare(&self, source: Option<&Source>) -> Result<(), InitializerError> {
         // An interrupted request may have left another source.
         for name in [wallaby_ops::RESTORE_PENDING, SOURCE_FILE, KEY_FILE] {
             let file = self.data_dir.join(name);

@@ -22,7 +22,7 @@ use super::Slot;
 use wallaby_api::init::{InitRequest, InitResponse, Outcome, Source};
 use wallaby_consensus::peers::wire::WireMember;
 use wallaby_runtime::auth::{Credentials, Permission};
-use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer};
+use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer, InitializerError};
 use wallaby_runtime::peers::call::{CallError, call};
 use wallaby_runtime::request;
 use wallaby_runtime::requests::RequestError;
@@ -155,9 +155,9 @@ impl Init<'_> {
             let reason = "a node has restarted without its data; repeat the request";
             return Err(RequestError::NotReady(reason.to_owned()));
         }
-        let archive = match self.send_to_all(&founders, Step::Check).await?.pop() {
-            Some(Reply::Checked(archive)) => archive,
-            _ => return Err(unexpected()),
+        let mut checked = self.send_to_all(&founders, Step::Check).await?;
+        let Some(Reply::Checked(archive)) = checked.pop() else {
+            return Err(unexpected());
         };
         self.check_no_other_cluster(archive.as_ref()).await?;
         if self.request.dry_run {
@@ -321,10 +321,7 @@ impl Init<'_> {
 
     async fn with_initializer<T: Send + 'static>(
         &self,
-        work: fn(
-            &dyn Initializer,
-            Option<&Source>,
-        ) -> Result<T, Box<dyn std::error::Error + Send + Sync>>,
+        work: fn(&dyn Initializer, Option<&Source>) -> Result<T, InitializerError>,
     ) -> Result<T, RequestError> {
         let initializer = self.slot.options.initializer.as_ref().map(Arc::clone);
         let initializer = initializer.ok_or(InitError::NotWaiting)?;
@@ -371,21 +368,14 @@ fn decide(founders: &Founders, has_source: bool) -> Result<Option<&str>, Request
     for (addr, founder) in founders {
         all.push((addr, founder.as_ref().map_err(RequestError::clone)?));
     }
-    for (
-        _,
-        Founder {
-            raft_id,
-            member,
-            state,
-        },
-    ) in &all
-    {
-        let is_namesake = |it: &Founder| it.member.name == member.name && it.raft_id != *raft_id;
+    for (_, founder) in &all {
+        let (raft_id, member, state) = (founder.raft_id, &founder.member, founder.state);
+        let is_namesake = |it: &Founder| it.member.name == member.name && it.raft_id != raft_id;
         if member.replica {
             return Err(InitError::NonVoter(member.name.clone()).into());
         } else if all.iter().any(|(_, other)| is_namesake(other)) {
             return Err(InitError::SameName(member.name.clone()).into());
-        } else if *state == State::Adopted && !states.contains(&State::Coordinating) {
+        } else if state == State::Adopted && !states.contains(&State::Coordinating) {
             // A concurrent request may have got this far after the coordinator was described.
             let reason = InitError::Taken(member.name.clone()).to_string();
             return Err(RequestError::NotReady(reason));

@@ -44,17 +44,17 @@ pub enum DiscoveryResult {
 /// empty. All methods block, and their errors are for the operator.
 pub trait Initializer: fmt::Debug + Send + Sync {
     /// Checks that this node could start with `source`, and describes it if it is an archive.
-    fn check(
-        &self,
-        source: Option<&Source>,
-    ) -> Result<Option<ArchiveFacts>, Box<dyn Error + Send + Sync>>;
+    fn check(&self, source: Option<&Source>) -> Result<Option<ArchiveFacts>, InitializerError>;
 
     /// Durably makes `source` the initial data of this node's cluster, in place of any other.
-    fn prepare(&self, source: Option<&Source>) -> Result<(), Box<dyn Error + Send + Sync>>;
+    fn prepare(&self, source: Option<&Source>) -> Result<(), InitializerError>;
 
     /// Whether `source` is the one that was last prepared.
     fn is_prepared(&self, source: &Source) -> bool;
 }
+
+/// The reason an [`Initializer`] rejects a source.
+pub type InitializerError = Box<dyn Error + Send + Sync>;
 
 /// What a node has found in the archive that a cluster is to start from.
 #[derive(Deserialize, Serialize)]

@@ -558,14 +558,8 @@ async fn dispatch_other(
         }
         Endpoint::Console => web::console(&routed.path, parameters, request.method()).await,
         Endpoint::Databases => {
-            databases::handle(
-                server,
-                (routed.route, &routed.path),
-                parameters,
-                &routed.client,
-                request,
-            )
-            .await
+            let target = (routed.route, routed.path.as_str());
+            databases::handle(server, target, parameters, &routed.client, request).await
         }
         Endpoint::Dump => backup::dump(server, parameters, request.version(), caller).await,
         Endpoint::Events => events::handle(server, &routed.client).await,
