@@ -1,4 +1,5 @@
-//! A node's part of `wallaby init` that concerns the source of the cluster's data.
+//! A node's part of `wallaby init` that concerns the source of the cluster's data, and the rule for
+//! when a node may start a cluster without that command.
 //!
 //! A source is saved in the data directory, and from then on acts like `--auto-restore`. The node
 //! can therefore restart during the restore, and can fetch a deleted named database weeks later.
@@ -14,7 +15,9 @@ use wallaby_api::init::{ArchiveSummary, Purpose, Source};
 use wallaby_archive::{ArchiveKey, ClusterName, Origin, State, Store, TimelineTree};
 use wallaby_archive::{redact, timestamp};
 use wallaby_replica::write_durably;
-use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer, InitializerError};
+use wallaby_runtime::config::bootstrap::{
+    ArchiveFacts, Initializer, InitializerError, StartPolicy,
+};
 
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::config_error::ConfigError;
@@ -55,6 +58,12 @@ pub(crate) enum SourceError {
     MissingAuth,
     #[error("a cluster still writes to {0}; stop it, or make a copy with --copy")]
     StillWritten(String),
+    #[error(
+        "{0} has the key that signs tokens, and this node cannot tell whether it is to replace the \
+         cluster that wrote it. If so, run `wallaby init --recover URL`; for a copy, run `wallaby \
+         init --copy URL` on nodes with another --archive"
+    )]
+    UnknownPurpose(String),
 }
 
 /// What a node needs to continue with a source after a restart.
@@ -79,12 +88,25 @@ enum KeyChoice {
     Saved,
 }
 
+/// What the flags make a cluster start from if no operator says otherwise.
+pub(crate) enum UnattendedStart {
+    /// There is no `--auto-restore`, or its optional backup is missing.
+    Empty,
+    /// This archive, which may be meant for a recovery or for a copy.
+    Archive(Store),
+    /// A backup, or an archive whose purpose is known.
+    Decided,
+}
+
 /// Checks and saves the source that `wallaby init` names, and hands it to the restorer.
 pub(crate) struct SourceInitializer {
     pub(crate) data_dir: PathBuf,
     pub(crate) archive_key: Option<PathBuf>,
     pub(crate) cluster_name: Option<ClusterName>,
     pub(crate) restorer: Arc<Restorer>,
+    pub(crate) unattended: UnattendedStart,
+    /// The Raft addresses of this node and of those in `--join`.
+    pub(crate) raft_addrs: Vec<String>,
 }
 
 impl Initializer for SourceInitializer {
@@ -129,9 +151,42 @@ impl Initializer for SourceInitializer {
                 saved.purpose == source.purpose && redact(&saved.location) == redact(&location)
             })
     }
+
+    fn start_policy(&self) -> StartPolicy {
+        let checked = match &self.unattended {
+            UnattendedStart::Empty => self.check_own_archive_is_empty(),
+            UnattendedStart::Archive(store) => self.check_purpose_is_clear(store),
+            UnattendedStart::Decided => Ok(()),
+        };
+        match checked {
+            Ok(()) => StartPolicy::Unattended,
+            Err(error @ (SourceError::UsedArchive(_) | SourceError::UnknownPurpose(_))) => {
+                StartPolicy::AwaitsInit(format!("this node has no data, and waits: {error}"))
+            }
+            Err(error) => StartPolicy::Unknown(format!(
+                "this node has no data, and starts no cluster until it can read the archive: {error}"
+            )),
+        }
+    }
 }
 
 impl SourceInitializer {
+    /// A recovery and a copy differ only in their tokens, which only named databases have. A start
+    /// is clearly a recovery if it continues the archive at the same URL and at a former address.
+    fn check_purpose_is_clear(&self, source: &Store) -> Result<(), SourceError> {
+        if source.database_ids()?.is_empty() {
+            return Ok(());
+        }
+        let own_url = self.restorer.archive.as_ref().map(Store::url);
+        if own_url == Some(source.url())
+            && !Origin::of(source)?.is_some_and(|origin| origin.is_copied_to(source))
+            && (newest(source)?.1).is_some_and(|writer| self.raft_addrs.contains(&writer))
+        {
+            return Ok(());
+        }
+        Err(SourceError::UnknownPurpose(source.url().to_owned()))
+    }
+
     fn location(&self, source: &Source) -> Result<String, SourceError> {
         let own = || Some(self.restorer.archive.as_ref()?.url().to_owned());
         source
@@ -281,7 +336,7 @@ pub(crate) fn saved_restore(
             KeyChoice::Saved => Some(data_dir.join(KEY_FILE)),
         },
         name: saved.cluster_name.and_then(|name| name.parse().ok()),
-        replaces_original: saved.purpose == Purpose::Recover,
+        purpose: Some(saved.purpose),
         is_done: !is_pending,
     }))
 }

@@ -132,7 +132,6 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     }
     config.host.database.is_archived = config.stores.archive.is_some();
     let stores = open_stores(&mut config)?;
-    config.host.database.awaits_restore = stores.restores();
     if !config.extensions.is_empty() || stores.restores() {
         // Unpacking extensions and recording a restore both write to the data directory.
         take_data_dir(&config.host.node, &config.host.database)?;
@@ -177,11 +176,18 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
         config.maintenance,
         &mut config.host,
     )?;
-    config.host.database.initializer = Some(Arc::new(SourceInitializer {
+    let database = &mut config.host.database;
+    database.awaits_restore = stores.restores();
+    database.awaits_init |= database.cluster_exists && !database.awaits_restore;
+    let mut raft_addrs = database.join.clone();
+    raft_addrs.push(config.host.node.advertised_raft_addr().to_owned());
+    database.initializer = Some(Arc::new(SourceInitializer {
         data_dir: config.data_dir.clone(),
         archive_key: config.stores.archive_key.clone(),
         cluster_name: config.stores.archive_options.cluster_name.clone(),
         restorer: stores.restorer(),
+        unattended: stores.unattended_start(),
+        raft_addrs,
     }));
     Ok(stores)
 }

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use wallaby_api::init::Purpose;
 use wallaby_archive::{ClusterName, Retention, redact};
 use wallaby_ops::{ArchiveOptions, AutoBackupOptions};
 
@@ -84,10 +85,17 @@ pub(crate) struct RestoreConfig {
     pub(crate) key: Option<PathBuf>,
     /// The name that the source must have, if it has one.
     pub(crate) name: Option<ClusterName>,
-    /// Whether the restored cluster takes the place of the original.
-    pub(crate) replaces_original: bool,
+    /// What the restored cluster is to the original, if the operator has said so.
+    pub(crate) purpose: Option<Purpose>,
     /// Whether the default database no longer needs the source.
     pub(crate) is_done: bool,
+}
+
+impl RestoreConfig {
+    /// Whether the restored cluster is said to take the place of the original.
+    pub(crate) fn replaces_original(&self) -> bool {
+        self.purpose == Some(Purpose::Recover)
+    }
 }
 
 impl StoreFlags {
@@ -160,7 +168,11 @@ impl StoreFlags {
                     Some(file) => Some(file).filter(is_given).map(PathBuf::from),
                 },
                 name: restore_name.cloned(),
-                replaces_original: self.auto_restore_replaces,
+                purpose: match (self.auto_restore_replaces, &self.auto_restore_name) {
+                    (true, _) => Some(Purpose::Recover),
+                    (false, Some(_)) if !is_own_archive => Some(Purpose::Copy),
+                    (false, _) => None,
+                },
                 is_done: false,
             },
         })

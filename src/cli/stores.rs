@@ -16,6 +16,7 @@ use wallaby_replica::Database;
 use wallaby_runtime::health::checks::Check;
 
 use crate::cli::backup_config::RestoreFrom;
+use crate::cli::init::UnattendedStart;
 use crate::cli::store_flags::{RestoreConfig, StoreConfig};
 
 /// The external storage of a node: upload destinations and the restore source.
@@ -78,6 +79,19 @@ impl Stores {
     /// Whether the initial database comes from a restore.
     pub(crate) const fn restores(&self) -> bool {
         self.restore.is_some()
+    }
+
+    /// What a new cluster would start from without `wallaby init`.
+    pub(crate) fn unattended_start(&self) -> UnattendedStart {
+        match &self.restore {
+            None => UnattendedStart::Empty,
+            Some(RestoreSource::Archive(store) | RestoreSource::OwnArchive(store))
+                if self.restore_config.purpose.is_none() =>
+            {
+                UnattendedStart::Archive(store.clone())
+            }
+            Some(_) => UnattendedStart::Decided,
+        }
     }
 
     /// The owner of the restore, through which `wallaby init` can name another source.
@@ -162,7 +176,8 @@ impl Restorer {
             }
             _ => None,
         };
-        self.operations.set_source(other, config.replaces_original);
+        self.operations
+            .set_source(other, config.replaces_original());
         match config.from.clone().filter(|_| !config.is_done) {
             Some(from) => source(from, config.key.as_deref(), self.archive.as_ref()),
             None => Ok(None),
@@ -172,7 +187,8 @@ impl Restorer {
     fn start(&self, database: &Database, source: Option<RestoreSource>, config: RestoreConfig) {
         let task = source.map(|source| {
             let own = self.archive.clone();
-            wallaby_ops::restore(database, source, own, config.name, config.replaces_original)
+            let replaces_original = config.replaces_original();
+            wallaby_ops::restore(database, source, own, config.name, replaces_original)
         });
         *self.task.lock().unwrap_or_else(PoisonError::into_inner) = task;
     }

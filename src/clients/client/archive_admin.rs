@@ -79,9 +79,7 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
                 .cluster_name
                 .as_ref()
                 .ok_or(UsageError::MissingClusterName)?;
-            let store = Store::open(subject)?;
-            store.mark_if_renamed(name)?;
-            name.assign(&store)?;
+            name.assign(&Store::open(subject)?)?;
             let text =
                 format!("Only a cluster with --cluster-name {name} can now use the archive.");
             report(text, &json!({ "cluster_name": name.to_string() }));

@@ -185,5 +185,4 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 const STARTUP_INTERVAL: Duration = Duration::from_millis(20);
 /// All voters have just taken part in the bootstrap. One that dies now must not block the cluster.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-pub(crate) const PENDING: &str =
-    "the database is being restored (--auto-restore); see the leader's log";
+pub(crate) const PENDING: &str = "the database is being restored; see `wallaby status`";

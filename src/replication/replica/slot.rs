@@ -248,15 +248,9 @@ impl Slot {
             }
             SlotState::Opening => {
                 let membership = &self.membership;
-                let reason = if membership.search.awaits_init
-                    && (membership.cluster().is_none() || membership.is_bootstrapper())
-                {
-                    wallaby_consensus::members::membership::AWAITS_INIT.to_owned()
-                } else if membership.search.may_bootstrap || membership.cluster().is_some() {
-                    "this node does not belong to a cluster yet".to_owned()
-                } else {
-                    wallaby_consensus::members::membership::MISSING_DATA.to_owned()
-                };
+                let is_joining = membership.cluster().is_some() && !membership.is_bootstrapper();
+                let reason = membership.obstacle().filter(|_| !is_joining);
+                let reason = reason.unwrap_or("this node does not belong to a cluster yet".into());
                 let blocked = self.disk_space.start_blocked();
                 Err(RequestError::NotReady(blocked.unwrap_or(reason)))
             }

@@ -116,7 +116,7 @@ pub struct DatabaseConfig {
     pub discovery: Option<Arc<dyn Discovery>>,
     /// The number of nodes that bootstrap a new cluster together; 0 disables this.
     pub bootstrap_expect: u64,
-    /// Whether the operator has said that the cluster exists, so that it never starts empty.
+    /// Whether the operator has said that the cluster exists, so that a restore must find data.
     pub cluster_exists: bool,
     /// Whether a node without data starts no cluster, but waits for one or for `wallaby init`.
     pub awaits_init: bool,

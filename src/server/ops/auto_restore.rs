@@ -1,5 +1,5 @@
-//! `--auto-restore`: initializes a new cluster from a backup or from the newest state of an
-//! archive.
+//! Initializes a new cluster from a backup or from the newest state of an archive, for
+//! `--auto-restore` and for `wallaby init`.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 use wallaby_archive::{
-    BackupStore, ClusterName, Mark, Origin, SourceFile, Store, Tag, TagKind, Target, TimelineTree,
+    BackupStore, ClusterName, Origin, SourceFile, Store, Tag, TagKind, Target, TimelineTree,
 };
 use wallaby_host::DatabaseId;
 use wallaby_wal::{CatalogLocation, ClusterId, Settings};
@@ -95,8 +95,8 @@ pub fn restore(
     replaces_original: bool,
 ) -> BackgroundThread {
     let pending = Problem::warning(
-        "the node serves no data until the leader has completed --auto-restore",
-        "Wait for the restore, or cancel it by restarting the nodes without --auto-restore.",
+        "the node serves no data until the leader has completed the restore",
+        "Wait for the restore; `wallaby status` shows its progress.",
     );
     database.monitor().report(Check::AutoRestore, Some(pending));
     database.restoring().set_pending(true);
@@ -145,7 +145,7 @@ impl Task {
                 AutoRestoreError::UsedArchive(_) => ARCHIVE_REMEDY,
                 _ => REMEDY,
             };
-            let problem = Problem::critical(format!("--auto-restore failed: {error}"), remedy);
+            let problem = Problem::critical(format!("the restore has failed: {error}"), remedy);
             self.database
                 .monitor()
                 .report(Check::AutoRestore, Some(problem));
@@ -159,7 +159,7 @@ impl Task {
     }
 
     fn attempt(&self) -> Result<(), AutoRestoreError> {
-        let cause = format!("--auto-restore has made no progress for {HANG_TIMEOUT:?}");
+        let cause = format!("the restore has made no progress for {HANG_TIMEOUT:?}");
         let watchdog = self.database.monitor().watchdog(
             Check::AutoRestore,
             HANG_TIMEOUT,
@@ -175,7 +175,7 @@ impl Task {
             },
             RestoreSource::Archive(store) => {
                 if self.replaces_original {
-                    self.check_auth(Origin::of(store)?.as_ref())?;
+                    self.check_auth(store)?;
                 }
                 self.download(&TimelineTree::load(&store.cached())?, &watchdog)?
             }
@@ -191,7 +191,7 @@ impl Task {
                     drop(watchdog);
                     return self.load(empty, None);
                 }
-                self.take_over(store)?;
+                self.check_auth(store)?;
                 let downloaded = self.download(&tree, &watchdog)?;
                 self.record_branch_point(&tree)?;
                 downloaded
@@ -201,7 +201,7 @@ impl Task {
         drop(watchdog);
         self.load(upload, archived)?;
         let restoring = self.database.restoring();
-        restoring.record_event("restored by --auto-restore");
+        restoring.record_event("restored at the start of the cluster");
         let foreign_keys = self.database.monitor().status().foreign_keys;
         let change_capture = self
             .database
@@ -210,20 +210,6 @@ impl Task {
             .enabled_index
             .is_some();
         tracing::info!(foreign_keys, change_capture, "the database is restored");
-        Ok(())
-    }
-
-    /// Checks that this cluster may continue an archive, and marks one that may be a copy.
-    fn take_over(&self, store: &Store) -> Result<(), AutoRestoreError> {
-        let origin = Origin::of(store)?;
-        self.check_auth(origin.as_ref())?;
-        if origin.is_some_and(|origin| origin.is_copied_to(store))
-            && !store.database_ids()?.is_empty()
-        {
-            Mark::Renamed.create(store)?;
-        } else if let Some(name) = &self.name {
-            store.mark_if_renamed(name)?;
-        }
         Ok(())
     }
 
@@ -240,9 +226,9 @@ impl Task {
     }
 
     /// Keeps the successor of a cluster with users from serving anyone by mistake.
-    fn check_auth(&self, origin: Option<&Origin>) -> Result<(), AutoRestoreError> {
+    fn check_auth(&self, source: &Store) -> Result<(), AutoRestoreError> {
         let is_decided = self.database.requires_login() || self.database.config().is_auth_off;
-        if !is_decided && origin.is_some_and(|origin| origin.requires_login) {
+        if !is_decided && Origin::of(source)?.is_some_and(|origin| origin.requires_login) {
             return Err(AutoRestoreError::MissingAuth);
         }
         Ok(())
@@ -266,7 +252,7 @@ impl Task {
             .runtime
             .block_on(self.database.restoring().adopt(path))?;
         for warning in &restored.warnings {
-            tracing::warn!("--auto-restore: {warning}");
+            tracing::warn!("restore: {warning}");
         }
         let timeline = restored.timeline;
         let last_commit = wallaby_archive::timestamp::text(restored.time);
@@ -350,15 +336,14 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node deletes files with this prefix when it starts.
 const SCRATCH: &str = "scratch-auto-restore";
 const REMEDY: &str = "Fix the source or the access to it; the leader keeps retrying. \
-                      Alternatively, load another state with `wallaby restore`, or \
-                      start empty, without --auto-restore and --cluster-exists.";
+                      Alternatively, load another state with `wallaby restore`.";
 const ARCHIVE_REMEDY: &str = "To recover the cluster that wrote that archive, restart the nodes \
                               with its URL in --auto-restore. To start from the other source, \
                               restart them with a new --archive URL.";
 const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `--auth off` to give \
                            every client full access.";
 const NAME_REMEDY: &str = "To recover that cluster, restart with its --cluster-name. To make a \
-                           copy of it, set --auto-restore-name to that name, and use another \
-                           --archive and --auto-backup than the original.";
+                           copy of it, start empty nodes with another --archive and \
+                           --auto-backup, and run `wallaby init --copy`.";
 /// The file that marks a data directory as awaiting a restore.
 pub const PENDING: &str = "auto-restore.pending";

@@ -231,7 +231,6 @@ impl Operations for DatabaseOperations {
             let database = match mark {
                 Mark::Damaged(id) | Mark::Review(_, Some(id)) => Some(id.parse().ok()?),
                 Mark::Lost(_) | Mark::Selected(_) | Mark::Review(_, None) => None,
-                Mark::Renamed => Some(DatabaseId::CATALOG),
                 Mark::Verified => return None,
             };
             Some(ReviewRequest {

@@ -10,7 +10,6 @@ use std::time::SystemTime;
 
 use object_store::path::Path;
 
-use crate::cluster_name::ClusterName;
 use crate::error::Error;
 use crate::store::Store;
 use crate::timestamp;
@@ -25,8 +24,6 @@ pub enum Mark {
     Lost(u64),
     /// The leader of this database, or of every named one, must compare it with its archive.
     Review(u64, Option<String>),
-    /// The archive has a new name or URL, under which no cluster has run yet. It may be a copy.
-    Renamed,
     /// An operator has selected a timeline, whose cluster must now select its named databases.
     Selected(u64),
     /// [`Store::verification_times`] has changed.
@@ -85,7 +82,6 @@ impl Mark {
             Self::Lost(number) => format!("lost.{number}.mark"),
             Self::Review(number, None) => format!("review.{number}.mark"),
             Self::Review(number, Some(id)) => format!("review.{number}.{id}.mark"),
-            Self::Renamed => "renamed.mark".to_owned(),
             Self::Selected(number) => format!("selected.{number}.mark"),
             Self::Verified => "verified.mark".to_owned(),
         }
@@ -100,7 +96,6 @@ impl Mark {
             ["lost", number] => Self::Lost(number.parse().ok()?),
             ["review", number] => Self::Review(number.parse().ok()?, None),
             ["review", number, id] => Self::Review(number.parse().ok()?, Some(id.to_owned())),
-            ["renamed"] => Self::Renamed,
             ["selected", number] => Self::Selected(number.parse().ok()?),
             ["verified"] => Self::Verified,
             _ => return None,
@@ -118,21 +113,6 @@ impl Store {
     pub fn record_verification(&self) -> Result<bool, Error> {
         self.replace_at(&self.verification_path(), Vec::new())?;
         Mark::damaged(self).remove(self)
-    }
-
-    /// Marks the archive if `name` is new to it, and it has a signing key to protect.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Store`] if a request fails.
-    pub fn mark_if_renamed(&self, name: &ClusterName) -> Result<(), Error> {
-        let old = crate::error::catch_defect(ClusterName::of(self))?
-            .ok()
-            .flatten();
-        if old.as_ref() != Some(name) && !self.database_ids()?.is_empty() {
-            Mark::Renamed.create(self)?;
-        }
-        Ok(())
     }
 
     /// The fingerprints of all keys that nodes have [recorded](Self::record_key).

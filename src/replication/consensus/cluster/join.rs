@@ -467,7 +467,7 @@ impl Attempts {
     fn are_exhausted(&self, search: &ClusterSearch) -> bool {
         // During bootstrap, keep trying until the bootstrap timeout has also expired.
         let waits = search.bootstrap_expect > 0 && self.started.elapsed() < search.timeout;
-        self.made >= search.attempts && !waits
+        self.made >= search.attempts && !waits && !search.awaits_init
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::config::DatabaseConfig;
-use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult};
+use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult, Initializer};
 
 /// The settings for finding and joining a cluster.
 pub struct ClusterSearch {
@@ -19,10 +19,10 @@ pub struct ClusterSearch {
     discovery: Option<Arc<dyn Discovery>>,
     /// The number of nodes that bootstrap a cluster together, or 0 if not set.
     pub bootstrap_expect: u64,
-    /// Whether this node may take part in starting a cluster.
-    pub may_bootstrap: bool,
-    /// Whether the node waits without a time limit for a cluster, or for `wallaby init`.
-    pub awaits_init: bool,
+    /// Whether the flags make the node wait for a cluster, or for `wallaby init`.
+    pub(crate) awaits_init: bool,
+    /// Reads the archives before the node starts a cluster by itself, if it has any.
+    pub(crate) initializer: Option<Arc<dyn Initializer>>,
     /// The maximum number of join attempts, which are `interval` apart.
     pub(crate) attempts: u32,
     pub(crate) interval: Duration,
@@ -36,26 +36,16 @@ pub struct ClusterSearch {
 impl ClusterSearch {
     /// Takes the settings from the node options.
     pub fn of(options: &DatabaseConfig) -> Self {
-        let awaits_init = options.awaits_init;
-        let may_bootstrap = !awaits_init && (!options.cluster_exists || options.awaits_restore);
-        let (timeout, attempts) = if awaits_init {
-            (Duration::MAX, u32::MAX)
-        } else {
-            (options.bootstrap_timeout, options.join_attempts)
-        };
+        let has_archive = options.is_archived || options.awaits_restore;
         Self {
-            may_bootstrap,
-            awaits_init,
-            timeout,
+            awaits_init: options.awaits_init,
+            initializer: options.initializer.clone().filter(|_| has_archive),
+            timeout: options.bootstrap_timeout,
             started: Instant::now(),
             join: options.join.clone(),
             discovery: options.discovery.clone(),
-            bootstrap_expect: if may_bootstrap {
-                options.bootstrap_expect
-            } else {
-                0
-            },
-            attempts,
+            bootstrap_expect: options.bootstrap_expect,
+            attempts: options.join_attempts,
             interval: options.join_interval,
             caller: options.join_as.clone(),
             awaits_restore: options.awaits_restore,
@@ -68,10 +58,16 @@ impl ClusterSearch {
         self.join.is_empty() && self.discovery.is_none()
     }
 
-    /// Returns whether the node at `raft_addr` bootstraps a cluster without waiting for peers.
+    /// Returns whether the node at `raft_addr` would bootstrap a cluster without peers.
     pub fn is_alone(&self, raft_addr: &str) -> bool {
         let others = self.join.iter().any(|addr| addr != raft_addr);
-        self.bootstrap_expect <= 1 && !others && self.discovery.is_none() && !self.awaits_init
+        self.bootstrap_expect <= 1 && !others && self.discovery.is_none()
+    }
+
+    /// Whether the flags ask the node at `raft_addr` to start a cluster if it finds none.
+    pub fn bootstraps(&self, raft_addr: &str) -> bool {
+        let has_peers = self.bootstrap_expect > 0 || self.discovery.is_some();
+        !self.awaits_init && (has_peers || self.is_alone(raft_addr))
     }
 
     /// Why service discovery has found no nodes, if it gives a reason.
@@ -83,10 +79,7 @@ impl ClusterSearch {
     pub(crate) async fn look(&self, may_bootstrap: bool) -> DiscoveryResult {
         match &self.discovery {
             None => DiscoveryResult::Nodes(self.join.clone()),
-            Some(discovery) => match discovery
-                .discover(may_bootstrap && self.may_bootstrap)
-                .await
-            {
+            Some(discovery) => match discovery.discover(may_bootstrap).await {
                 DiscoveryResult::Nodes(found) => {
                     DiscoveryResult::Nodes([self.join.as_slice(), found.as_slice()].concat())
                 }

@@ -6,17 +6,18 @@
 //! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
 //! a split brain.
 //!
-//! A node that awaits `wallaby init` only looks for a cluster, until that command has chosen it to
-//! bootstrap one.
+//! A node takes part in that only if its [`StartPolicy`] allows it. Otherwise it looks for a cluster
+//! without a time limit, until `wallaby init` has chosen it to bootstrap one.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::Notify;
 
 use crate::cluster::recover_cluster::recovered_from;
 use crate::cluster::search::ClusterSearch;
@@ -24,11 +25,11 @@ use crate::cluster::split_brain::{listen_for_old_peers, replacement_message};
 use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
 use crate::raft::{Raft, membership};
 use wallaby_raft_log::{Member, Role};
-use wallaby_runtime::config::bootstrap::DiscoveryResult;
+use wallaby_runtime::config::bootstrap::{DiscoveryResult, StartPolicy};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::{CallError, call};
-use wallaby_runtime::tasks::blocking::blocking_in_place;
+use wallaby_runtime::tasks::blocking::{blocking, blocking_in_place};
 use wallaby_store::data_dir::identity::{Identity, random_u64};
 use wallaby_transport::{Endpoint, TransportError};
 use wallaby_wal::{ClusterId, ClusterVersion};
@@ -70,7 +71,10 @@ pub struct Membership {
     /// The nodes that want to bootstrap. The key is the Raft address, because a node that restarts
     /// with an empty data directory has a new Raft id at the same address.
     bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
-    assigned: watch::Sender<Option<ClusterId>>,
+    /// Locked before `identity`.
+    policy: Mutex<StartPolicy>,
+    /// Wakes the search when the cluster id, the policy or the founders have changed.
+    changed: Notify,
     /// The members with which `wallaby init` has told this node to initialize Raft.
     founders: OnceLock<BTreeMap<u64, Member>>,
     /// Set when the entry that makes this node a member is applied. Polling the membership could
@@ -94,7 +98,16 @@ impl Membership {
         member: Member,
         search: ClusterSearch,
     ) -> Arc<Self> {
-        let assigned = watch::Sender::new(identity.cluster);
+        let policy = if search.awaits_init {
+            StartPolicy::AwaitsInit(AWAITS_INIT.to_owned())
+        } else if search.initializer.is_some()
+            && search.bootstraps(&member.raft_addr)
+            && (identity.cluster.is_none() || identity.is_bootstrapper)
+        {
+            StartPolicy::Unknown("this node has no data, and is reading the archive".to_owned())
+        } else {
+            StartPolicy::Unattended
+        };
         Arc::new(Self {
             dir,
             identity: Mutex::new(identity),
@@ -104,7 +117,8 @@ impl Membership {
             rejections: Mutex::default(),
             last_greeting_error: Mutex::default(),
             bootstrap_peers: Mutex::default(),
-            assigned,
+            policy: Mutex::new(policy),
+            changed: Notify::new(),
             founders: OnceLock::new(),
             admitted_flag: Arc::default(),
         })
@@ -142,13 +156,14 @@ impl Membership {
                 );
             }
         }
+        let bootstrap_expect = self.bootstrap_expect();
         let identity = self.identity.lock();
         GreetingReply {
             raft_id: identity.raft_id,
             member: self.member.clone().into(),
             cluster: identity.cluster.map(|id| id.0),
             leader: None,
-            bootstrap_expect: self.search.bootstrap_expect,
+            bootstrap_expect,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             rejection,
             catch_up: None,
@@ -198,7 +213,7 @@ impl Membership {
                 *identity = adopted;
                 drop(identity);
                 tracing::info!(%cluster, "cluster id assigned");
-                self.assigned.send_replace(Some(cluster));
+                self.changed.notify_one();
                 Ok(())
             }
         }
@@ -222,24 +237,40 @@ impl Membership {
             return Ok((cluster, BootstrapAction::Wait));
         }
         if self.search.is_alone(&self.member.raft_addr) {
-            return Ok((self.start_alone(endpoint).await?, self.single_node()));
+            self.check_alone(endpoint).await?;
+        } else {
+            tracing::info!(peers = ?self.search.join, "looking for a cluster");
         }
-        tracing::info!(peers = ?self.search.join, "looking for a cluster");
-        if self.search.awaits_init {
-            tracing::info!("{AWAITS_INIT}");
+        // An unreachable archive must not delay a join.
+        tokio::select! {
+            found = self.search_cluster(endpoint) => found,
+            never = self.decide_policy() => match never {},
         }
+    }
+
+    /// Greets the peers until this node has found a cluster, or is to initialize one.
+    async fn search_cluster(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<(ClusterId, BootstrapAction), Error> {
         let mut started = Instant::now();
         loop {
             if let Some((cluster, founders)) = self.cluster().zip(self.founders.get()) {
                 return Ok((cluster, BootstrapAction::Initialize(founders.clone())));
             }
-            let targets = match self.search.look(true).await {
+            let is_unattended = self.obstacle().is_none();
+            let found = if self.search.is_alone(&self.member.raft_addr) {
+                DiscoveryResult::Bootstrap
+            } else {
+                self.search.look(is_unattended).await
+            };
+            if !is_unattended || matches!(found, DiscoveryResult::Unavailable) {
+                started = Instant::now();
+            }
+            let targets = match found {
                 DiscoveryResult::Nodes(targets) => targets,
-                DiscoveryResult::Unavailable => {
-                    started = Instant::now();
-                    Vec::new()
-                }
-                DiscoveryResult::Bootstrap => match self.own_cluster_id()? {
+                DiscoveryResult::Unavailable => Vec::new(),
+                DiscoveryResult::Bootstrap => match self.unattended_cluster_id()? {
                     Some(cluster) => {
                         endpoint.assign(cluster)?;
                         return Ok((cluster, self.single_node()));
@@ -251,13 +282,59 @@ impl Membership {
             if let Some(found) = self.evaluate_replies(endpoint, &replies).await? {
                 return Ok(found);
             }
-            if started.elapsed() > self.search.timeout {
+            if is_unattended && started.elapsed() > self.search.timeout {
                 return Err(self.search_timeout_error(&targets));
             }
-            let mut assigned = self.assigned.subscribe();
-            // Retry after the interval, or as soon as a peer assigns a cluster id.
-            let _ = tokio::time::timeout(GREETING_INTERVAL, assigned.changed()).await;
+            let _ = tokio::time::timeout(GREETING_INTERVAL, self.changed.notified()).await;
         }
+    }
+
+    /// Reads the archives until the policy is known, and logs why the node waits. Never returns.
+    async fn decide_policy(&self) -> Infallible {
+        let is_unknown = |policy: &StartPolicy| matches!(policy, StartPolicy::Unknown(_));
+        let mut logged = None;
+        loop {
+            let initializer = self.search.initializer.clone();
+            if let Some(initializer) = initializer.filter(|_| is_unknown(&self.policy.lock())) {
+                let found = blocking(move || initializer.start_policy()).await;
+                let mut policy = self.policy.lock();
+                // `wallaby init` may have begun meanwhile.
+                if is_unknown(&policy) {
+                    *policy = found;
+                    self.changed.notify_one();
+                }
+            }
+            if let Some(reason) = self.obstacle().filter(|it| Some(it) != logged.as_ref()) {
+                tracing::warn!("{reason}");
+                logged = Some(reason);
+            }
+            tokio::time::sleep(POLICY_INTERVAL).await;
+        }
+    }
+
+    /// Why this node would not start a cluster by itself, if its flags or its archive prevent that.
+    pub fn obstacle(&self) -> Option<String> {
+        match &*self.policy.lock() {
+            StartPolicy::Unattended => None,
+            StartPolicy::Unknown(reason) | StartPolicy::AwaitsInit(reason) => Some(reason.clone()),
+        }
+    }
+
+    /// The number of nodes with which this one is willing to bootstrap, or 0.
+    fn bootstrap_expect(&self) -> u64 {
+        self.obstacle().map_or(self.search.bootstrap_expect, |_| 0)
+    }
+
+    /// Leaves the start of the cluster to `wallaby init`. Returns false if that is too late,
+    /// because an unattended start has begun.
+    pub fn await_init(&self) -> bool {
+        let mut policy = self.policy.lock();
+        match *policy {
+            StartPolicy::Unattended if self.is_bootstrapper() => return false,
+            StartPolicy::AwaitsInit(_) => {}
+            _ => *policy = StartPolicy::AwaitsInit(AWAITS_INIT.to_owned()),
+        }
+        true
     }
 
     /// Gives this node the id of a new cluster, or returns the one that it has generated before.
@@ -271,6 +348,7 @@ impl Membership {
     /// Lets this node initialize Raft with `founders`, which have all adopted its cluster id.
     pub fn complete_bootstrap(&self, founders: BTreeMap<u64, Member>) {
         self.founders.get_or_init(|| founders);
+        self.changed.notify_one();
     }
 
     /// Whether [`Self::complete_bootstrap`] was called.
@@ -288,14 +366,12 @@ impl Membership {
         self.greet_all(endpoint, addrs).await.cluster()
     }
 
-    /// Returns the id of the cluster that a node without peers starts, if it may do so.
-    async fn start_alone(&self, endpoint: &Endpoint) -> Result<ClusterId, Error> {
+    /// Checks that a node without peers could start a cluster.
+    async fn check_alone(&self, endpoint: &Endpoint) -> Result<(), Error> {
         if self.member.role == Role::Replica {
             return Err(Error::Configuration(NON_VOTER_CANNOT_BOOTSTRAP.to_owned()));
-        } else if !self.search.may_bootstrap {
-            return Err(Error::Configuration(MISSING_DATA.to_owned()));
-        } else if let Some(cluster) = self.cluster() {
-            return Ok(cluster);
+        } else if self.cluster().is_some() {
+            return Ok(());
         }
         let timeout = self.search.election_timeout;
         if let Some(dial) =
@@ -304,7 +380,17 @@ impl Membership {
             self.adopt(dial.cluster.0)?;
             return Err(Error::Configuration(replacement_message(&dial)));
         }
-        self.generate_cluster_id()
+        Ok(())
+    }
+
+    /// Like [`Self::own_cluster_id`], if the policy allows a start without an operator.
+    fn unattended_cluster_id(&self) -> Result<Option<ClusterId>, Error> {
+        // The lock keeps `wallaby init` from beginning at the same time.
+        let policy = self.policy.lock();
+        match *policy {
+            StartPolicy::Unattended => self.own_cluster_id(),
+            _ => Ok(None),
+        }
     }
 
     /// Returns the id of the cluster that this node bootstraps, or `None` if it has meanwhile
@@ -336,9 +422,7 @@ impl Membership {
         {
             return Error::Configuration(failure);
         }
-        let (subject, flags) = if !self.search.may_bootstrap {
-            (&*format!("{MISSING_DATA}. No member"), "--join")
-        } else if self.search.bootstrap_expect > 0 {
+        let (subject, flags) = if self.search.bootstrap_expect > 0 {
             ("too few nodes", "--bootstrap-expect-timeout")
         } else {
             ("no cluster member", "--join-attempts and --join-interval")
@@ -380,13 +464,9 @@ impl Membership {
                 endpoint.assign(mine)?;
                 Ok(Some((mine, BootstrapAction::Wait)))
             }
-            (mine, _)
-                if first
-                    && bootstrap_members.len() as u64 >= self.search.bootstrap_expect.max(2) =>
-            {
-                let cluster = match mine {
-                    Some(cluster) => cluster,
-                    None => self.generate_cluster_id()?,
+            _ if first && bootstrap_members.len() as u64 >= self.search.bootstrap_expect.max(2) => {
+                let Some(cluster) = self.unattended_cluster_id()? else {
+                    return Ok(None);
                 };
                 endpoint.assign(cluster)?;
                 if self.all_adopt(endpoint, cluster, &bootstrap_members).await {
@@ -433,7 +513,7 @@ impl Membership {
         let greeting = &Greeting {
             raft_id: mine,
             member: self.member.clone().into(),
-            bootstrap_expect: self.search.bootstrap_expect,
+            bootstrap_expect: self.bootstrap_expect(),
             caller: self.search.caller.clone(),
         };
         let mut replies = GreetingReplies::default();
@@ -618,11 +698,8 @@ fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
 }
 
 /// Why a node that awaits `wallaby init` does not serve.
-pub const AWAITS_INIT: &str = "this node has no data, and waits for its cluster. If the cluster \
+const AWAITS_INIT: &str = "this node has no data, and waits for its cluster. If the cluster \
     is new, run `wallaby init`; if it was lost, run `wallaby init --recover`";
-/// Why a node with `--cluster-exists` does not serve.
-pub const MISSING_DATA: &str = "this node has no data, and --cluster-exists keeps it from starting \
-    an empty cluster; mount its volume, let it --join a running member, or set --auto-restore";
 /// This message and the next match rqlite's.
 const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
     other clusters not supported";
@@ -631,6 +708,7 @@ const NON_VOTER_CANNOT_BOOTSTRAP: &str = "cannot create a new non-voting node wi
 const BOOTSTRAP_PEERS_MAX: usize = 64;
 /// A node that still wants to bootstrap repeats its greeting much sooner than this.
 const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
+const POLICY_INTERVAL: Duration = Duration::from_secs(2);
 const GREETING_INTERVAL: Duration = Duration::from_millis(300);
 /// This can be short, because a connection attempt continues after its request has timed out, and
 /// the next round of greetings uses the connection.

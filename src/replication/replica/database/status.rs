@@ -97,7 +97,16 @@ impl Monitor<'_> {
                     && replica.group.consensus.contact().since_contact().is_none()
             }
         };
-        is_outside && search.started.elapsed() > search.timeout
+        let has_limit = slot.membership.obstacle().is_none();
+        is_outside && has_limit && search.started.elapsed() > search.timeout
+    }
+
+    /// Whether this node would start an empty cluster if it lost its data.
+    #[must_use]
+    pub fn may_start_empty(self) -> bool {
+        let (membership, options) = (&self.slot.membership, &self.slot.options);
+        let is_protected = options.cluster_exists || options.is_archived || options.replica;
+        membership.search.bootstraps(&membership.member.raft_addr) && !is_protected
     }
 
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).

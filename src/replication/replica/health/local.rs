@@ -258,9 +258,9 @@ fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
 
 fn peer_restore_pending() -> Problem {
     Problem::critical(
-        "The node is not serving until a voter with --auto-restore has restored the database.",
+        "The node is not serving until the voter that has the source has restored the database.",
         "Make sure that this voter is running, or load a backup with `wallaby restore --yes`. To \
-         start with an empty database, run all voters without --auto-restore and --cluster-exists.",
+         start with an empty database, start again with empty data directories.",
     )
 }
 

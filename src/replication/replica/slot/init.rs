@@ -87,8 +87,8 @@ enum State {
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 enum InitError {
     #[error(
-        "the cluster exists, and was not started from this source; to start again, stop all nodes \
-         and empty their data directories"
+        "the cluster exists, and was not started from this source, so nothing was changed; `init` \
+         is for empty nodes that are in their own --join list"
     )]
     OtherSource,
     #[error(
@@ -100,10 +100,7 @@ enum InitError {
     NonVoter(String),
     #[error("two nodes have the ID {0}; give each its own --node-id")]
     SameName(String),
-    #[error(
-        "the node does not wait for `init`; list it in its own --join, and remove \
-         --bootstrap-expect"
-    )]
+    #[error("a node is starting a cluster by itself; repeat the request")]
     NotWaiting,
     #[error(
         "the running cluster {0} has a node that these nodes know; let them --join it, or stop it"
@@ -117,7 +114,11 @@ enum InitError {
 
 impl From<InitError> for RequestError {
     fn from(error: InitError) -> Self {
-        Self::InvalidInput(error.to_string())
+        match error {
+            // A concurrent request may have got further since the nodes were described.
+            InitError::NotWaiting | InitError::Taken(_) => Self::NotReady(error.to_string()),
+            _ => Self::InvalidInput(error.to_string()),
+        }
     }
 }
 
@@ -162,6 +163,9 @@ impl Init<'_> {
         self.check_no_other_cluster(archive.as_ref()).await?;
         if self.request.dry_run {
             return Ok(response(Outcome::Possible, &founders, archive));
+        }
+        if !membership.await_init() {
+            return Err(InitError::NotWaiting.into());
         }
         let cluster = membership.begin_bootstrap(&self.slot.endpoint);
         let cluster = cluster.map_err(|error| RequestError::Failed(error.to_string()))?;
@@ -280,6 +284,8 @@ impl Init<'_> {
                     return Err(InitError::OtherCluster(other).into());
                 } else if matches!(self.describe().await?.state, State::Member { .. }) {
                     return Err(InitError::OtherSource.into());
+                } else if !self.slot.membership.await_init() {
+                    return Err(InitError::NotWaiting.into());
                 }
                 self.with_initializer(|it, source| it.prepare(source))
                     .await?;
@@ -301,10 +307,6 @@ impl Init<'_> {
             State::Member {
                 has_source: has_source.await?,
             }
-        } else if !membership.search.awaits_init {
-            // It may be about to start a cluster by itself, which the next request then finds.
-            let reason = self.about_this_node(&InitError::NotWaiting);
-            return Err(RequestError::NotReady(reason));
         } else if membership.is_bootstrapper() {
             State::Coordinating
         } else if membership.cluster().is_some() {
@@ -331,11 +333,8 @@ impl Init<'_> {
     }
 
     fn rejected(&self, cause: &dyn std::fmt::Display) -> RequestError {
-        RequestError::InvalidInput(self.about_this_node(cause))
-    }
-
-    fn about_this_node(&self, cause: &dyn std::fmt::Display) -> String {
-        format!("node {}: {cause}", self.slot.membership.member.name)
+        let name = &self.slot.membership.member.name;
+        RequestError::InvalidInput(format!("node {name}: {cause}"))
     }
 }
 
@@ -376,9 +375,7 @@ fn decide(founders: &Founders, has_source: bool) -> Result<Option<&str>, Request
         } else if all.iter().any(|(_, other)| is_namesake(other)) {
             return Err(InitError::SameName(member.name.clone()).into());
         } else if state == State::Adopted && !states.contains(&State::Coordinating) {
-            // A concurrent request may have got this far after the coordinator was described.
-            let reason = InitError::Taken(member.name.clone()).to_string();
-            return Err(RequestError::NotReady(reason));
+            return Err(InitError::Taken(member.name.clone()).into());
         }
     }
     let rank = |founder: &Founder| (founder.state != State::Coordinating, founder.raft_id);

@@ -55,12 +55,13 @@ async fn launch(slot: &Arc<Slot>, assigned: Option<ClusterId>) -> Result<(), Err
     };
     let waits = matches!(&recovered, Some(Err(error)) if error.is_disk_full());
     let membership = &slot.membership;
-    // An interrupted `wallaby init` is repeated over HTTP, which is served only after this returns.
-    let awaits_init = membership.search.awaits_init
-        && membership.is_bootstrapper()
-        && matches!(&recovered, Some(Ok(recovered)) if recovered.log.last().is_none());
+    let has_log = matches!(&recovered, Some(Ok(recovered)) if recovered.log.last().is_some());
+    let is_failed = matches!(&recovered, Some(Err(_)));
+    let is_member = has_log || is_failed || (assigned.is_some() && !membership.is_bootstrapper());
+    // `wallaby init` arrives over HTTP, which is served only after this function has returned.
+    let may_wait = membership.obstacle().is_some();
     let is_alone = membership.search.is_alone(&membership.member.raft_addr);
-    if !waits && !awaits_init && (is_alone || assigned.is_some()) {
+    if !waits && (is_member || (!may_wait && (is_alone || assigned.is_some()))) {
         let opened = open_replica(slot, recovered.transpose()?).await?;
         let supervise = run(Arc::clone(slot), opened);
         slot.tasks.spawn("supervise", supervise);

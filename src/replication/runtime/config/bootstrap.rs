@@ -51,6 +51,21 @@ pub trait Initializer: fmt::Debug + Send + Sync {
 
     /// Whether `source` is the one that was last prepared.
     fn is_prepared(&self, source: &Source) -> bool;
+
+    /// Whether the archives allow a start without an operator.
+    fn start_policy(&self) -> StartPolicy;
+}
+
+/// Whether a node without data may start a cluster by itself. Each string tells the operator why
+/// it does not. The node joins an existing cluster in any case.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum StartPolicy {
+    /// It may, if its flags ask for that.
+    Unattended,
+    /// That depends on an archive that has not been read yet.
+    Unknown(String),
+    /// Only `wallaby init` starts the cluster.
+    AwaitsInit(String),
 }
 
 /// The reason an [`Initializer`] rejects a source.

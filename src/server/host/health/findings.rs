@@ -36,7 +36,7 @@ pub(super) fn add_evidence(
     }
     if let Some((name, _)) = evidence.iter().find(|(_, node)| node.may_start_empty) {
         checks.notes.push(format!(
-            "Node {name} could start empty without its volume. In production, add --cluster-exists."
+            "Node {name} could start empty without its volume. See: wallaby help production"
         ));
     }
     let recorded = evidence.values().flat_map(|node| &node.report.problems);

@@ -193,9 +193,7 @@ impl Reporter {
             loads: self.loads(),
             mounts: self.mounts(),
             downloads: self.default.restoring().downloads(),
-            may_start_empty: !self.default.config().cluster_exists
-                && !self.default.config().awaits_init
-                && !self.default.config().replica,
+            may_start_empty: self.default.monitor().may_start_empty(),
             scrubs: self.scrub_ages(),
             occupants: (open.len() >= self.table.policy().open_max).then(|| occupants.collect()),
         }

@@ -174,8 +174,8 @@ impl Archives {
         let Some(own) = self.own()? else {
             return Ok(true);
         };
-        let tree = timelines(Some(own.clone()), Some(DatabaseId::CATALOG))?;
-        Ok(tree.as_ref().map_or(Ok(None), restorable)?.is_none() || Mark::Renamed.exists(&own)?)
+        let tree = timelines(Some(own), Some(DatabaseId::CATALOG))?;
+        Ok(tree.as_ref().map_or(Ok(None), restorable)?.is_none())
     }
 
     /// The databases of the archive from which the catalog is restored. A copy that recovers its
