@@ -84,9 +84,7 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Err(error) = config_file::expand(&mut normalised, &definition) {
         return usage_error(&error);
     }
-    let backups = backup_settings::from_arguments(&normalised);
-    let shared_flags = shared_flags::from_arguments(&normalised);
-    let line = match CommandLine::try_parse_from(std::iter::once(program).chain(normalised)) {
+    let line = match CommandLine::try_parse_from(std::iter::once(&program).chain(&normalised)) {
         Ok(line) => line,
         Err(error) if !output::is_json() => error.exit(),
         Err(error) if error.use_stderr() => {
@@ -99,6 +97,11 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
     };
     output::set_json(line.json);
+    run_command(line, &normalised)
+}
+
+/// Runs the command of `line`, which was parsed from `arguments`.
+fn run_command(line: CommandLine, arguments: &[OsString]) -> ExitCode {
     match line.command {
         Command::Archive(flags) => exit_status(wallaby_client::archive_admin::run(&flags)),
         Command::Backup(flags) => exit_status(wallaby_client::backup::run(&flags)),
@@ -122,8 +125,10 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Command::Serve(flags) if flags.version => exit_status(version::run()),
         Command::Serve(flags) => match ServeConfig::from_flags(*flags) {
             Ok(mut config) => {
-                config.host.database.backups = backups;
-                config.http.publish_flags(shared_flags);
+                config.host.database.backups = backup_settings::from_arguments(arguments);
+                config
+                    .http
+                    .publish_flags(shared_flags::from_arguments(arguments));
                 if line.json {
                     config.log.format = logging::LogFormat::Json;
                 }

@@ -51,6 +51,8 @@ pub(crate) struct ServeConfig {
     pub(crate) maintenance: MaintenanceOptions,
     /// The rqlited flags that were given but have no effect.
     pub(crate) ignored_flags: Vec<IgnoredFlag>,
+    /// The flags that still work but are no longer documented, each with its replacement.
+    pub(crate) deprecated_flags: Vec<(&'static str, &'static str)>,
     /// Whether to exit after reading the configuration files.
     pub(crate) only_checks: bool,
     /// The ID of the parent process, if this process must be killed when that one exits.
@@ -63,6 +65,7 @@ impl ServeConfig {
     /// # Errors
     ///
     /// Returns the first invalid value or conflict.
+    #[expect(clippy::too_many_lines, reason = "one line for each setting")]
     pub(crate) fn from_flags(mut flags: ServeFlags) -> Result<Self, ConfigError> {
         unset_empty(&mut flags);
         let data_dir = flags.data_dir.clone().ok_or(ConfigError::MissingDataDir)?;
@@ -134,6 +137,9 @@ impl ServeConfig {
             log,
             maintenance: flags.timing.maintenance(),
             ignored_flags,
+            deprecated_flags: Vec::from_iter(
+                flags.stores.deprecated().chain(flags.member.deprecated()),
+            ),
             only_checks: flags.check_config,
             die_with_parent: flags.die_with_parent,
         })

@@ -21,9 +21,8 @@ pub(crate) struct MemberFlags {
     /// to the nodes near the application.
     #[arg(long, value_name = "N", default_value_t = 0)]
     leader_priority: u8,
-    /// Never start an empty cluster: a node without data joins or restores. Set this on every node
-    /// once the cluster runs, so that missing volumes do not look like a first start.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+    /// Deprecated: a node without data joins, restores, or waits for `wallaby init`.
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) cluster_exists: bool,
     /// Start at a new address with a data directory that was copied from a crashed node. The
@@ -53,6 +52,12 @@ pub(crate) struct MemberFlags {
 }
 
 impl MemberFlags {
+    /// The deprecated flag and its replacement, if it was given.
+    pub(crate) fn deprecated(&self) -> Option<(&'static str, &'static str)> {
+        let replacement = "a --join list that includes the node itself, and no --bootstrap-expect";
+        (self.cluster_exists).then_some(("cluster-exists", replacement))
+    }
+
     /// Copies the flags into the node's options.
     pub(crate) fn apply(&self, host: &mut HostConfig) {
         host.leader_priority = self.leader_priority;

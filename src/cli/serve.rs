@@ -33,7 +33,7 @@ pub(crate) enum ServeError {
     Store(#[from] wallaby_archive::Error),
     /// The source that `wallaby init` has saved is unusable.
     #[error(transparent)]
-    Source(#[from] SourceError),
+    Source(#[from] Box<SourceError>),
     /// The discovery configuration is invalid.
     #[error(transparent)]
     Discovery(#[from] DiscoveryError),
@@ -111,6 +111,9 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     for IgnoredFlag { flag, reason } in &config.ignored_flags {
         tracing::warn!(flag, reason, "ignoring a flag");
     }
+    for (flag, replacement) in &config.deprecated_flags {
+        tracing::warn!("--{flag} is deprecated, and still works; its replacement is {replacement}");
+    }
     let mut http = config.http.load()?;
     divide_descriptors(&mut config.host, &mut http.options.connections_max);
     config.host.database.join_as.clone_from(&http.join_as);
@@ -167,7 +170,8 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
 /// Opens the archive and the backups. The source that `wallaby init` has saved replaces any other.
 fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
     let mut settings = config.stores.clone();
-    if let Some(saved) = init::saved_restore(&config.data_dir, settings.archive_key.as_deref())? {
+    let saved = init::saved_restore(&config.data_dir, settings.archive_key.as_deref());
+    if let Some(saved) = saved.map_err(Box::new)? {
         settings.restore = saved;
     }
     let stores = Stores::open(

@@ -49,16 +49,14 @@ pub(crate) struct StoreFlags {
     /// URL. With the same URL as --archive, the cluster starts empty if the archive is empty.
     #[arg(long, value_name = "FILE|URL")]
     auto_restore: Option<String>,
-    /// Key file for the archive in --auto-restore (default: --archive-key). An empty value means
-    /// that the archive is not encrypted.
-    #[arg(long, value_name = "FILE")]
+    /// Deprecated: the key of the source, or an empty value if it is not encrypted.
+    #[arg(long, hide = true, value_name = "FILE")]
     auto_restore_key: Option<String>,
-    /// Name of the cluster whose archive or backup --auto-restore copies (default: --cluster-name).
-    #[arg(long, value_name = "NAME")]
+    /// Deprecated: the name of the cluster that is copied.
+    #[arg(long, hide = true, value_name = "NAME")]
     auto_restore_name: Option<ClusterName>,
-    /// This cluster replaces the one that --auto-restore copies, so the tokens of that one stay
-    /// valid. Implied if it continues the same --archive under the same --cluster-name.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
+    /// Deprecated: the restore is a recovery.
+    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = wallaby_client::switch, value_name = "BOOL")]
     auto_restore_replaces: bool,
     /// Name that the archive and automatic backups record. A cluster with another name, or none,
@@ -99,6 +97,19 @@ impl RestoreConfig {
 }
 
 impl StoreFlags {
+    /// The deprecated flags that were given, each with its replacement.
+    pub(crate) fn deprecated(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let key = ("auto-restore-key", "`wallaby init --source-key`");
+        let name = ("auto-restore-name", "`wallaby init --copy`");
+        let replaces = ("auto-restore-replaces", "`wallaby init --recover`");
+        let given = [
+            self.auto_restore_key.is_some().then_some(key),
+            self.auto_restore_name.is_some().then_some(name),
+            self.auto_restore_replaces.then_some(replaces),
+        ];
+        given.into_iter().flatten()
+    }
+
     /// Validates the flags, and reads the configuration files that they name.
     ///
     /// # Errors

@@ -102,7 +102,7 @@ pub(crate) fn run(flags: &UserFlags) -> Result<(), UserError> {
         Action::Password(login) => ("changed", &login.name, set_password(file, login)?),
         Action::Remove { name } => {
             edit(file, name, true, |users| {
-                users.retain(|user| user["username"] != *name)
+                users.retain(|user| user["username"] != *name);
             })?;
             ("removed", name, None)
         }

@@ -131,7 +131,7 @@ impl ProcessCluster {
             }
         }
         if matches!(formation, Formation::Init) {
-            let output = crate::process::run(&["init", "-host", self.address(0)]);
+            let output = process::run(&["init", "-host", self.address(0)]);
             assert!(output.status.success(), "{output:?}");
         }
         self.wait_all_ready();

@@ -176,7 +176,7 @@ fn manual_search_links_results_and_escapes_the_query() {
         assert!(first.starts_with(page), "{query}: {first}");
     }
     let long = "node+".repeat(1000);
-    for query in ["-cluster-exists", "%22NOT+(a:*%00+NEAR", long.as_str()] {
+    for query in ["-cluster-name", "%22NOT+(a:*%00+NEAR", long.as_str()] {
         assert!(search(query).contains("<h1>Results"), "{query}");
     }
     assert!(search("%22+-").contains("<h1>No results"));

@@ -66,6 +66,8 @@ mod partition;
 mod peers_file;
 mod planner;
 mod pragmas;
+#[cfg(target_os = "linux")]
+mod production;
 mod queue;
 mod quickstart;
 mod readme;

@@ -79,7 +79,7 @@ fn verify_unit(setup: &Setup, name: &str) {
 /// The command of the unit must accept the packaged configuration.
 #[test]
 fn unit_file_and_configuration_form_valid_command() {
-    let dir = wal_tests::scratch::in_memory();
+    let dir = scratch::in_memory();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("wallaby.toml"), published("wallaby.toml")).unwrap();
     let unit = published("wallaby.service");

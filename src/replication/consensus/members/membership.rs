@@ -6,8 +6,8 @@
 //! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
 //! a split brain.
 //!
-//! A node takes part in that only if its [`StartPolicy`] allows it. Otherwise it looks for a cluster
-//! without a time limit, until `wallaby init` has chosen it to bootstrap one.
+//! A node takes part in that only if its [`StartPolicy`] allows it. Otherwise it looks for a
+//! cluster without a time limit, until `wallaby init` has chosen it to bootstrap one.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

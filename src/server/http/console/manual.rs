@@ -83,6 +83,7 @@ pub const MANUAL: &[Section] = &[
         title: "Guides",
         weight: 1.3,
         pages: &[
+            embed!("production"),
             embed!("cluster"),
             embed!("kubernetes"),
             embed!("shell"),

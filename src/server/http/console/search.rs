@@ -80,7 +80,7 @@ fn index() -> rusqlite::Result<(Connection, Vec<Topic>)> {
 }
 
 /// An FTS5 expression that matches the whole query or any of its words. Quoting disables FTS5's
-/// operators, and turns a name such as `--cluster-exists` or `SQLITE_BUSY` into a phrase.
+/// operators, and turns a name such as `--cluster-name` or `SQLITE_BUSY` into a phrase.
 fn expression(query: &str, suffix: &str) -> String {
     let query: String = query.chars().take(QUERY_CHARS_MAX).collect();
     let is_separator = |letter: char| !letter.is_alphanumeric() && !"-_./'".contains(letter);

@@ -14,9 +14,10 @@ use wal_tests::third_party::copy;
 use super::databases::{create_archived, wait_catalog};
 use super::fixture::{Archive, assert_contains, insert, kill_all, printed, rows, wipe_all};
 use super::mistakes::status_with;
+use crate::health::set_flag;
 
 /// Starts the nodes that are not running, and does not wait for them.
-fn start_nodes(cluster: &mut ProcessCluster) {
+pub(super) fn start_nodes(cluster: &mut ProcessCluster) {
     for node in 0..cluster.size() {
         if !cluster.serving(node) {
             cluster.start_node(node);
@@ -30,7 +31,7 @@ fn waiting(nodes: usize, flags: &[&str]) -> ProcessCluster {
     cluster
 }
 
-fn init(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
+pub(super) fn init(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
     printed(&run(
         &[&["init", "-host", cluster.address(0)], arguments].concat()
     ))
@@ -38,15 +39,17 @@ fn init(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> 
 
 /// Checks that no running node has a cluster, and that each says what it waits for.
 #[track_caller]
-fn assert_waiting(cluster: &mut ProcessCluster) {
+pub(super) fn assert_waiting(cluster: &mut ProcessCluster) {
     for node in Vec::from_iter((0..cluster.size()).filter(|node| cluster.serving(*node))) {
         let ready = cluster.wait("a response", |it| {
             let response = it.client().get(it.address(node), "/readyz");
             response.map_err(|error| error.to_string())
         });
         assert_eq!(ready.status, 503);
-        let status = printed(&run(&["status", "-host", cluster.address(node)]));
-        assert_contains(&status.unwrap_err(), "wallaby init");
+        cluster.wait("the advice", |it| {
+            let status = printed(&run(&["status", "-host", it.address(node)])).unwrap_err();
+            status.contains("wallaby init").then_some(()).ok_or(status)
+        });
         assert!(!cluster.data_dir(node).join("log").exists());
     }
 }
@@ -182,6 +185,55 @@ fn lost_cluster_starts_only_as_a_recovery_and_keeps_its_tokens() {
     assert_restored(&mut cluster);
     assert_eq!(status_with(&mut cluster, &token), 200);
     archive.extend(&mut cluster, 2);
+}
+
+#[test]
+fn unattended_nodes_never_start_empty_beside_an_archive_with_data() {
+    for (nodes, formation) in [(1, Formation::Join), (3, Formation::Expect)] {
+        let archive = Archive::new();
+        let mut cluster = ProcessCluster::start(nodes, &formation, &["-archive", &archive.url]);
+        archive.extend(&mut cluster, 1);
+        wipe_all(&mut cluster);
+        start_nodes(&mut cluster);
+        cluster.wait_log(0, "has data. To replace the cluster that wrote it");
+        assert_waiting(&mut cluster);
+        init(&cluster, &["-recover", "-yes"]).unwrap();
+        assert_eq!(rows(&mut cluster), [1]);
+    }
+}
+
+#[test]
+fn unattended_restore_does_not_guess_whether_tokens_stay_valid() {
+    let archive = Archive::new();
+    let (mut lost, token) = production(&archive, 1);
+    kill_all(&mut lost);
+    let replicated = Archive::new();
+    copy(&archive.path("archive"), &replicated.path("archive"));
+    let objects = archive.objects("");
+    let name = "-cluster-name=production";
+    let rehearsal = archive.prepare(1, &[name]);
+    let other =
+        ProcessCluster::prepare(1, &Formation::Join, &["-auto-restore", &archive.url, name]);
+    for flag in ["-archive", "-auto-restore"] {
+        set_flag(&mut lost, 0, flag, Some(&replicated.url));
+    }
+    set_flag(&mut lost, 0, "-join", None);
+    wipe_all(&mut lost);
+    for (mut cluster, arguments, status) in [
+        (rehearsal, &[][..], 0),
+        (other, &["-copy", &archive.url], 401),
+        (lost, &["-recover", "-yes"], 200),
+    ] {
+        start_nodes(&mut cluster);
+        cluster.wait_log(0, "cannot tell whether it is to replace");
+        assert_waiting(&mut cluster);
+        if !arguments.is_empty() {
+            init(&cluster, arguments).unwrap();
+            assert_restored(&mut cluster);
+            assert_eq!(status_with(&mut cluster, &token), status);
+        }
+    }
+    assert_eq!(archive.objects(""), objects);
 }
 
 #[test]

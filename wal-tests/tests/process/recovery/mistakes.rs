@@ -14,6 +14,7 @@ use wal_tests::third_party::copy;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
 use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
+use super::init::{assert_waiting, init, start_nodes};
 use crate::disk_full::Disk;
 use crate::health::{restart_with, set_flag};
 
@@ -195,11 +196,10 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
 }
 
 #[test]
-fn existing_cluster_joins_or_restores_but_never_starts_empty() {
+fn deprecated_flag_still_keeps_a_cluster_from_starting_empty() {
     let archive = Archive::new();
     let mut cluster = archive.start(3, &[]);
     archive.extend(&mut cluster, 1);
-    assert_contains(&command(&cluster, &["status", "-wait"]), "-cluster-exists");
     wipe_all(&mut cluster);
     fs::create_dir(archive.path("away")).unwrap();
     archive.toggle("archive");
@@ -209,25 +209,25 @@ fn existing_cluster_joins_or_restores_but_never_starts_empty() {
             .insert(0, "-cluster-exists".to_owned());
         cluster.start_node(node);
     }
+    cluster.wait_log(0, "--cluster-exists is deprecated");
     fixture::wait_problem(&mut cluster, "auto_restore", "the archive is empty");
     archive.toggle("archive");
     expect_rows(&mut cluster, "default", &[1]);
-    assert!(!command(&cluster, &["status", "-wait"]).contains("-cluster-exists"));
 
-    (0..3).for_each(|node| set_flag(&mut cluster, node, "-auto-restore", None));
+    for node in 0..3 {
+        set_flag(&mut cluster, node, "-auto-restore", None);
+        set_flag(&mut cluster, node, "-archive", Some("off"));
+    }
     cluster.kill(2);
     fs::remove_dir_all(cluster.data_dir(2)).unwrap();
     cluster.start_node(2);
     cluster.assert_identical();
     wipe_all(&mut cluster);
-    for node in 0..3 {
-        set_flag(&mut cluster, node, "-bootstrap-expect-timeout", Some("2s"));
-        cluster.start_node(node);
+    let single = ProcessCluster::prepare(1, &Formation::Join, &["-cluster-exists"]);
+    for mut cluster in [cluster, single] {
+        start_nodes(&mut cluster);
+        assert_waiting(&mut cluster);
     }
-    assert!(!cluster.wait_end(0).success());
-    cluster.wait_log(0, "mount its volume");
-    let mut single = ProcessCluster::prepare(1, &Formation::Join, &["-cluster-exists"]);
-    assert_refuses_to_start(&mut single, 0, "mount its volume");
 }
 
 #[test]
@@ -277,13 +277,13 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
             0o600
         );
     }
-    for (replaces, expected) in [(false, 401), (true, 200)] {
-        let flags = [
-            "-auto-restore",
-            &archive.url,
-            &format!("-auto-restore-replaces={replaces}"),
-        ];
+    for (flag, expected) in [
+        ("-auto-restore-name=a", 401),
+        ("-auto-restore-replaces", 200),
+    ] {
+        let flags = ["-auto-restore", &archive.url, flag];
         let mut copy = ProcessCluster::start(1, &Formation::Join, &flags);
+        copy.wait_log(0, "its replacement is `wallaby init --");
         expect_rows(&mut copy, "acme", &[1]);
         assert_eq!(
             [&old, &new].map(|it| status_with(&mut copy, it)),
@@ -294,21 +294,6 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
             expected
         );
     }
-    let synced = Archive::new();
-    cluster.stop(0);
-    copy(&archive.path("archive"), &synced.path("archive"));
-    start(&mut cluster);
-    let mut copy = synced.start(1, &[]);
-    assert_eq!(status_with(&mut copy, &new), 401);
-    let of_copy = token(copy.address(0), "acme");
-    wait_catalog(&synced, &mut copy, &[], "other");
-    copy.wait("the mark to be removed", |_| {
-        let mark = synced.path("archive/timelines/renamed.mark");
-        (!mark.exists()).then_some(()).ok_or_else(String::new)
-    });
-    copy.stop(0);
-    let mut renamed = synced.start(1, &["-cluster-name=staging"]);
-    assert_eq!(status_with(&mut renamed, &of_copy), 401);
 
     command(&cluster, &["token", "rotate", "-grace=1s", "-yes"]);
     // The period is rounded up to the next second.
@@ -335,7 +320,11 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 
     } else {
         archive.prepare(1, &[])
     };
-    start(&mut clone);
+    start_nodes(&mut clone);
+    if !copies_volume {
+        init(&clone, &["-recover", "-yes"]).unwrap();
+    }
+    clone.wait_ready(0);
     archive.extend(&mut clone, 1);
     insert(&mut clone, "acme", 9);
     archive.wait_rows(&mut clone, &["-database", "acme"], &[1, 9]);

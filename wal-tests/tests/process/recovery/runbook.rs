@@ -105,11 +105,6 @@ impl<'a> Drill<'a> {
         for block in text.split("```bash\n").skip(1) {
             for line in block.split("```").next().unwrap().lines() {
                 match line.split_once('=') {
-                    Some(("STAGING_ARCHIVE", value)) => {
-                        let url = self.sh(&format!("echo \"{value}?${{ARCHIVE#*\\?}}\""));
-                        self.variables
-                            .insert("STAGING_ARCHIVE", url.trim().to_owned());
-                    }
                     Some(("INDEX", value)) => {
                         let index = self.sh(&format!("echo {value}")).trim().to_owned();
                         self.variables.insert("INDEX", index);
@@ -171,8 +166,6 @@ fn clone_and_refresh(drill: &mut Drill<'_>) {
             rows,
         );
         drill.sql("localhost:4031", "DELETE FROM orders");
-        drill.sh("until wallaby verify \"$STAGING_ARCHIVE\"; do sleep 0.5; done");
-        drill.sh("until wallaby status -wait -host localhost:4031; do sleep 0.5; done");
     }
 }
 

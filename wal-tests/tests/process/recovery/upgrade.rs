@@ -76,7 +76,7 @@ fn directory_from_before_0_5_0_is_rejected_unchanged() {
         let example = unpack("0.5.0");
         let original = example.path().join("killed");
         rewrite(&original.join("identity"), |bytes| {
-            bytes[8] = identity_version
+            bytes[8] = identity_version;
         });
         rewrite(&original.join("settings"), |bytes| {
             let mut settings = wallaby_wal::Settings::decode(&bytes[4..]).unwrap();
