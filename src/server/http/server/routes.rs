@@ -229,6 +229,7 @@ impl Route {
             Endpoint::Boot
                 | Endpoint::Databases
                 | Endpoint::Hrana(_)
+                | Endpoint::Init
                 | Endpoint::Leader
                 | Endpoint::Load
                 | Endpoint::Mount
