@@ -6,7 +6,7 @@
 //! The file `init.json` has a [`SavedSource`], and `init.key` has the key that the operator sent.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use std::{fmt, fs, io, thread};
 
@@ -107,6 +107,8 @@ pub(crate) struct SourceInitializer {
     pub(crate) unattended: UnattendedStart,
     /// The Raft addresses of this node and of those in `--join`.
     pub(crate) raft_addrs: Vec<String>,
+    /// Held while a source is saved, which continues when its request is cancelled and repeated.
+    pub(crate) turn: Mutex<()>,
 }
 
 impl Initializer for SourceInitializer {
@@ -122,6 +124,7 @@ impl Initializer for SourceInitializer {
     }
 
     fn prepare(&self, source: Option<&Source>) -> Result<(), InitializerError> {
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         // An interrupted request may have left another source.
         for name in [wallaby_ops::RESTORE_PENDING, SOURCE_FILE, KEY_FILE] {
             let file = self.data_dir.join(name);

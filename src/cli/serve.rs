@@ -192,6 +192,7 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
         restorer: stores.restorer(),
         unattended: stores.unattended_start(),
         raft_addrs,
+        turn: std::sync::Mutex::default(),
     }));
     Ok(stores)
 }

@@ -57,8 +57,11 @@ impl Record {
             _ => {}
         }
         if let Some(url) = &flags.archive {
-            // These clients need the account's settings, which only the nodes may have.
-            if !url.starts_with("az://") && !url.starts_with("gs://") {
+            // These need an account's settings or a directory, which only the nodes may have.
+            if !["az://", "gs://", "file:///"]
+                .iter()
+                .any(|it| url.starts_with(it))
+            {
                 Store::open(url)?;
             }
             record.archive = Some(url.clone());

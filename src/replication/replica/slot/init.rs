@@ -251,7 +251,18 @@ impl Init<'_> {
                 Step::Check | Step::Prepare(_) => SOURCE_TIMEOUT,
                 Step::Coordinate => 3 * SOURCE_TIMEOUT,
             };
-            match call(&self.slot.endpoint.peer(addr, None), &message, timeout).await {
+            let peer = self.slot.endpoint.peer(addr, None);
+            let mut result = call(&peer, &message, timeout).await;
+            // Each side closes the connection when it adopts the cluster ID. Steps are idempotent.
+            for _ in 0..2 {
+                if matches!(
+                    result,
+                    Err(CallError::Transport(TransportError::Closed { .. }))
+                ) {
+                    result = call(&peer, &message, timeout).await;
+                }
+            }
+            match result {
                 Ok(reply) => reply,
                 Err(CallError::Transport(TransportError::Rejected {
                     cluster: Some(other),
@@ -291,6 +302,9 @@ impl Init<'_> {
                     .await?;
                 let adopted = self.slot.membership.adopt(cluster);
                 adopted.map_err(|error| self.rejected(&error))?;
+                // Doing this later could break the connection that is to carry the outcome.
+                let assigned = self.slot.endpoint.assign(ClusterId(cluster));
+                assigned.map_err(|error| self.rejected(&error))?;
                 Ok(Reply::Prepared)
             }
         }
