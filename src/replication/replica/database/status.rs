@@ -82,6 +82,12 @@ impl Monitor<'_> {
         status
     }
 
+    /// Whether this node has started or found a cluster. Until then it has no data.
+    #[must_use]
+    pub fn has_cluster(self) -> bool {
+        self.slot.membership.cluster().is_some()
+    }
+
     /// Whether this node has never been a member, and no leader has contacted it in the time
     /// allowed for joining. Such a node keeps waiting if the cluster has no leader or discovery is
     /// unavailable.

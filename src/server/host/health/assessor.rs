@@ -159,6 +159,9 @@ impl Assessor {
         let mut judge = Judge::new(&survey, &nodes, self.nodes.own(), intent, &checks);
         if !nodes.0.contains_key(self.nodes.own()) {
             judge.doubt(DEFAULT_NAME);
+            if !monitor.has_cluster() {
+                judge.release_empty_node();
+            }
             return judge.finish();
         }
         judge.judge_shared(GroupId::DEFAULT);

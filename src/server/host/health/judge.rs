@@ -115,6 +115,12 @@ impl<'a> Judge<'a> {
         self.health.add_pending(Promise::Available, own);
     }
 
+    /// Lets this node be stopped. No cluster needs a node that still waits for one.
+    pub(super) fn release_empty_node(&mut self) {
+        let safe = Judgement::kept("it has no data, and belongs to no cluster");
+        self.health.stop.insert(self.own.to_owned(), safe);
+    }
+
     /// A voter withholds its vote for its election timeout, which must fit into a failover.
     pub(super) fn judge_election_timeout(&mut self, node: &str, timeout: Duration) {
         let votes = self.nodes.0.get(node).is_some_and(|node| node.member.voter);
