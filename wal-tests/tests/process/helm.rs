@@ -34,10 +34,14 @@ fn setup() -> Option<Setup> {
 
 /// Runs `helm` on the chart with these values. Returns its output, or its error message.
 fn helm(setup: &Setup, words: &[&str], values: &Value) -> Result<String, String> {
+    helm_on(&chart(), setup, words, values)
+}
+
+fn helm_on(chart: &Path, setup: &Setup, words: &[&str], values: &Value) -> Result<String, String> {
     let file = setup.path("values.json");
     fs::write(&file, values.to_string()).unwrap();
     let mut helm = command(&["helm"]);
-    helm.args(words).arg(chart()).arg("--values").arg(file);
+    helm.args(words).arg(chart).arg("--values").arg(file);
     let output = helm.args(["--namespace", NAMESPACE]).output().unwrap();
     let [stdout, stderr] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
     if output.status.success() {
@@ -50,11 +54,37 @@ fn helm(setup: &Setup, words: &[&str], values: &Value) -> Result<String, String>
 /// Lints the chart with these values, and returns its objects.
 fn render(setup: &Setup, values: &Value) -> Vec<Value> {
     helm(setup, &["lint", "--strict"], values).unwrap();
-    let manifests = helm(setup, &["template", "wallaby"], values).unwrap();
+    parse(&helm(setup, &["template", "wallaby"], values).unwrap())
+}
+
+fn parse(manifests: &str) -> Vec<Value> {
     let documents = manifests.split("\n---\n");
     documents
         .map(|document| yaml_serde::from_str(document).unwrap())
         .collect()
+}
+
+/// The command that the chart's notes print below the line that starts with `heading`.
+fn noted(setup: &Setup, values: &Value, heading: &str) -> String {
+    let notes = upgrade::notes(setup, values);
+    let mut lines = notes.lines().skip_while(|line| !line.starts_with(heading));
+    lines.nth(1).expect(&notes).to_owned()
+}
+
+/// Starts the pods, and then a new cluster as the notes say.
+#[track_caller]
+fn install(setup: &Setup, values: &Value, pods: &mut Pods) {
+    pods.schedule();
+    let output = pods.kubectl(&noted(setup, values, "Start")).unwrap();
+    assert!(output.contains("has started"), "{output}");
+    pods.start_all();
+}
+
+/// Asserts that the kubelet would neither restart a pod nor route clients to it.
+#[track_caller]
+fn assert_waiting(pods: &Pods, pod: usize) {
+    pods.probe(pod, "livenessProbe").unwrap();
+    pods.probe(pod, "readinessProbe").unwrap_err();
 }
 
 /// A Secret that the operator creates before the installation.
@@ -123,11 +153,11 @@ fn default_values_form_a_cluster() {
     let Some(mut pods) = Pods::create(render(&setup, &values)) else {
         return;
     };
-    // The kubelet must not kill a pod that waits for the others to be scheduled.
     pods.start(0);
-    pods.probe(0, "livenessProbe").unwrap();
-    pods.probe(0, "readinessProbe").unwrap_err();
-    pods.start_all();
+    assert_waiting(&pods, 0);
+    // A pod without data must not delay the correction of a value.
+    assert!(pods.pre_stop(0));
+    install(&setup, &values, &mut pods);
     execute(&pods, 0, "CREATE TABLE t(v)", &[]);
     for pod in [2, 1, 0] {
         pods.wait("the hook", |pods| {
@@ -139,7 +169,9 @@ fn default_values_form_a_cluster() {
     }
     // The first pod must rejoin, and not bootstrap a cluster of its own.
     pods.destroy(0);
-    pods.start_all();
+    pods.start(0);
+    let repeated = pods.kubectl(&noted(&setup, &values, "Start")).unwrap();
+    assert!(repeated.contains("already exists"), "{repeated}");
     assert_rows(&mut pods, VOTERS, 3, &[]);
 
     pods.stop(1);
@@ -157,9 +189,11 @@ fn default_values_form_a_cluster() {
 fn all_features_survive_the_loss_of_all_volumes() {
     let Some(setup) = setup() else { return };
     let hash = wallaby_http::auth::password::hash("secret").unwrap();
+    // A pod that waited only for the attempts of these flags would fail at once.
+    let impatient = ["--join-attempts=1", "--join-interval=100ms"];
     let values = json!({
-        "voters": {"extraArgs": ["-fk"]},
-        "readReplicas": {"count": 1},
+        "voters": {"extraArgs": ["--fk"]},
+        "readReplicas": {"count": 1, "extraArgs": impatient},
         "service": {"port": 443},
         "httpTLS": {"secretName": "https"},
         "nodeTLS": {"secretName": "peer", "commonName": "peer"},
@@ -190,7 +224,7 @@ fn all_features_survive_the_loss_of_all_volumes() {
     let budget = &pods.object("PodDisruptionBudget", VOTERS)["spec"];
     assert_eq!(pods.selected(&budget["selector"]["matchLabels"]), voters);
     assert_eq!(budget["maxUnavailable"], 1);
-    pods.start_all();
+    install(&setup, &values, &mut pods);
     let has_credentials = |pod| pods.process_environment(pod).contains("AWS_REGION=north");
     assert!(has_credentials(voters[0]) && !has_credentials(replicas[0]));
 
@@ -207,10 +241,13 @@ fn all_features_survive_the_loss_of_all_volumes() {
 
     assert!(pods.pre_stop(voters[0]));
     wait_archived(&mut pods, &key_file);
-    for pod in [voters.clone(), replicas].concat() {
-        pods.destroy(pod);
-    }
-    pods.start_all();
+    (0..4).for_each(|pod| pods.destroy(pod));
+    pods.schedule();
+    let error = pods.kubectl(&noted(&setup, &values, "Start")).unwrap_err();
+    assert!(error.contains("wallaby init --recover"), "{error}");
+    (0..4).for_each(|pod| assert_waiting(&pods, pod));
+    let recover = noted(&setup, &values, "Recover");
+    pods.kubectl(&format!("{recover} --yes")).unwrap();
     assert_rows(&mut pods, VOTERS, 2, &admin);
     execute(&pods, voters[2], "INSERT INTO t VALUES(3)", &admin);
     assert_rows(&mut pods, REPLICAS, 3, &admin);
@@ -219,6 +256,43 @@ fn all_features_survive_the_loss_of_all_volumes() {
         let is_healthy = health.contains("\"problems\":[]");
         is_healthy.then_some(()).ok_or(health)
     });
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
+fn release_without_an_archive_copies_an_encrypted_one() {
+    let Some(setup) = setup() else { return };
+    let key_file = setup.path("archive.key");
+    let key = keygen(&key_file, &["archive", "keygen"]);
+    let objects = |values: &Value| {
+        let mut objects = render(&setup, values);
+        objects.push(secret("age", &[("archive.key", &key)]));
+        objects
+    };
+    let production = json!({
+        "voters": {"count": 1},
+        "archive": {"claimName": "backups", "keySecretName": "age"},
+    });
+    let Some(mut pods) = Pods::create(objects(&production)) else {
+        return;
+    };
+    install(&setup, &production, &mut pods);
+    execute(&pods, 0, "CREATE TABLE t AS VALUES(1)", &[]);
+    wait_archived(&mut pods, &key_file);
+    pods.destroy(0);
+
+    let staging = json!({
+        "clusterName": "staging",
+        "voters": {"count": 1},
+        "archive": {"keySecretName": "age"},
+        "extraVolumes": [{"name": "source", "persistentVolumeClaim": {"claimName": "backups"}}],
+        "extraVolumeMounts": [{"name": "source", "mountPath": "/source", "readOnly": true}],
+    });
+    pods.upgrade(objects(&staging));
+    pods.schedule();
+    let copy = noted(&setup, &staging, "Copy").replace("URL", "file:///source/wallaby");
+    pods.kubectl(&copy).unwrap();
+    assert_rows(&mut pods, VOTERS, 1, &[]);
 }
 
 /// Waits until the encrypted archive has the table `t`.
@@ -267,7 +341,7 @@ fn single_voter_runs_with_the_operators_secrets() {
     let Some(mut pods) = Pods::create(objects) else {
         return;
     };
-    pods.start_all();
+    install(&setup, &values, &mut pods);
     assert!(pods.pre_stop(pods.behind(VOTERS)[0]));
     let (voter, app) = (pods.behind(VOTERS)[0], ["-u", "app:secret"]);
     execute(&pods, voter, "CREATE TABLE t AS VALUES(1)", &app);
@@ -289,7 +363,6 @@ fn invalid_values_are_rejected_by_name() {
         (json!({"archive": {"url": "file:///backups"}}), "set archive.claimName"),
         (json!({"archive": {"url": "s3://key:secret@bucket"}}), "must not contain credentials"),
         (json!({"archive": {"url": "s3://bucket", "claimName": "c"}}), "are alternatives"),
-        (json!({"archive": {"keySecretName": "key"}}), "no destination"),
         (json!({"nodeTLS": {"secretName": "a", "clusterKeySecretName": "b"}}), "are alternatives"),
         (json!({"nodeTLS": {"commonName": "peer"}}), "also set nodeTLS.secretName"),
         (json!({"auth": {"secretName": "s", "users": [user("a")]}}), "are alternatives"),
@@ -321,11 +394,18 @@ fn values_in_the_guide_render() {
         values.as_object_mut().unwrap().extend(block);
     }
     let manifests = json!(render(&setup, &values)).to_string();
-    assert!(manifests.contains("-auto-restore=s3://"), "{manifests}");
+    assert!(manifests.contains("--archive=s3://"), "{manifests}");
     assert!(
-        manifests.contains("-cluster-name=shop/wallaby"),
+        manifests.contains("--cluster-name=shop/wallaby"),
         "{manifests}"
     );
+    for heading in ["Start", "Recover"] {
+        let command = noted(&setup, &json!({"archive": values["archive"]}), heading);
+        assert!(
+            guide().contains(&format!("{}\n", command.trim())),
+            "{command}"
+        );
+    }
 }
 
 #[test]
@@ -379,12 +459,12 @@ fn placement_and_monitoring_values_select_the_right_objects() {
 
 #[test]
 #[ignore = "third party: cargo test-all --ci"]
-fn removed_pods_that_restart_do_not_cost_the_quorum() {
+fn release_scales_down_and_up_without_init() {
     let Some(setup) = setup() else { return };
     let Some(mut pods) = Pods::create(render(&setup, &json!({}))) else {
         return;
     };
-    pods.start_all();
+    install(&setup, &json!({}), &mut pods);
     execute(&pods, 0, "CREATE TABLE t AS VALUES(1)", &[]);
     for pod in [2, 1] {
         let body = json!({"id": pods.name(pod)}).to_string();
@@ -406,6 +486,19 @@ fn removed_pods_that_restart_do_not_cost_the_quorum() {
     pods.upgrade(render(&setup, &json!({"voters": {"count": 1}})));
     pods.start_all();
     execute(&pods, 0, "INSERT INTO t VALUES(2)", &[]);
+    // Two new pods are a majority of their list, but must wait for the one that has the data.
+    pods.stop(0);
+    pods.upgrade(render(&setup, &json!({})));
+    for pod in [1, 2] {
+        pods.destroy(pod);
+        pods.start(pod);
+    }
+    let init = noted(&setup, &json!({}), "Start").replace("wallaby-0", "wallaby-1");
+    let error = pods
+        .kubectl(&format!("{init} --wait-seconds=0"))
+        .unwrap_err();
+    assert!(error.contains("does not respond"), "{error}");
+    pods.start_all();
     assert_rows(&mut pods, VOTERS, 2, &[]);
 }
 

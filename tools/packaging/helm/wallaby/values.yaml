@@ -9,12 +9,9 @@ image:
   # The names of Secrets with registry credentials.
   pullSecrets: []
 
-# The name that the archive records, so that no other release can write to it or restore from it.
+# The name that the archive records, so that no other release can write to it or take it over.
 # Defaults to NAMESPACE/RELEASE. Set it to recover a release under another name or namespace.
 clusterName: ""
-
-# Set this once the release runs. Pods without their volumes then never start an empty cluster.
-clusterExists: false
 
 voters:
   # 1, 3, 5 or 7. Three voters tolerate one failure, and five tolerate two.
@@ -78,7 +75,7 @@ auth:
   # Instead of `users`: a Secret with users.json and join-password.
   secretName: ""
 
-# Continuous backup.
+# Continuous backup. Without `url` or `claimName`, the Secrets only serve `wallaby init --copy`.
 archive:
   # An s3://, gs:// or az:// URL without credentials, or "off" to stop archiving deliberately.
   url: ""
@@ -88,8 +85,6 @@ archive:
   credentialsSecretName: ""
   # A Secret with archive.key, from `wallaby archive keygen`, to encrypt the archive.
   keySecretName: ""
-  # Whether a cluster with empty volumes restores the database from the archive.
-  autoRestore: true
   # The minimum length of the recovery window.
   keep: 30d
 

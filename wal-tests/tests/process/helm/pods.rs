@@ -35,6 +35,9 @@ struct Pod {
     name: String,
     /// The `spec` of the pod's stateful set.
     set: Value,
+    binary: PathBuf,
+    /// Whether the next start takes `set` and `binary` from an upgrade.
+    is_outdated: bool,
     process: Option<Process>,
 }
 
@@ -71,9 +74,24 @@ impl Pods {
         })
     }
 
-    /// Replaces the objects with ones that have no more pods. All pods must be stopped.
+    /// Has every pod run `binary` until the next upgrade.
+    pub(super) fn use_binary(&mut self, binary: &Path) {
+        for pod in &mut self.pods {
+            binary.clone_into(&mut pod.binary);
+        }
+    }
+
+    /// Replaces the objects with ones that have no more pods than the first. As in Kubernetes,
+    /// running pods get the new Secrets, and keep their specification until they are stopped.
     pub(super) fn upgrade(&mut self, objects: Vec<Value>) {
-        (self.pods, self.objects) = (pods_of(&objects), objects);
+        let pods = pods_of(&objects);
+        self.pods.truncate(pods.len());
+        self.pods.extend(pods.into_iter().skip(self.pods.len()));
+        self.objects = objects;
+        for pod in &mut self.pods {
+            pod.is_outdated = true;
+        }
+        self.pods.iter().for_each(|pod| drop(self.mounts(pod)));
     }
 
     pub(super) fn object(&self, kind: &str, name: &str) -> &Value {
@@ -109,19 +127,27 @@ impl Pods {
         fs::read_to_string(format!("/proc/{id}/environ")).unwrap()
     }
 
-    /// Starts all pods that are not running, and waits until they are ready.
-    pub(super) fn start_all(&mut self) {
+    /// Starts all pods that are not running.
+    pub(super) fn schedule(&mut self) {
         for pod in 0..self.pods.len() {
             if self.pods[pod].process.is_none() {
                 self.start(pod);
             }
         }
+    }
+
+    /// Starts all pods that are not running, and waits until they are ready.
+    pub(super) fn start_all(&mut self) {
+        self.schedule();
         for pod in 0..self.pods.len() {
             self.wait("readiness", |pods| pods.probe(pod, "readinessProbe"));
         }
     }
 
     pub(super) fn start(&mut self, index: usize) {
+        if self.pods[index].is_outdated {
+            self.pods[index] = pods_of(&self.objects).swap_remove(index);
+        }
         let pod = &self.pods[index];
         let root = self.dir.path().join(&pod.name);
         fs::create_dir_all(root.join("etc")).unwrap();
@@ -144,20 +170,41 @@ impl Pods {
     /// Runs the `preStop` hook, and returns whether it has succeeded.
     pub(super) fn pre_stop(&self, index: usize) -> bool {
         let command = &self.pods[index].container()["lifecycle"]["preStop"]["exec"]["command"];
-        let words: Vec<String> = items(command).map(|it| text(it).to_owned()).collect();
+        let words = Vec::from_iter(items(command).map(text));
+        self.run_in(index, &words).is_ok()
+    }
+
+    /// Runs a `kubectl exec` command line. Returns its output, as an error if it has failed.
+    pub(super) fn kubectl(&self, line: &str) -> Result<String, String> {
+        let words = Vec::from_iter(line.split_whitespace().filter(|word| *word != "-it"));
+        let ["kubectl", "exec", "-n", NAMESPACE, name, "--", command @ ..] = &words[..] else {
+            panic!("unexpected command: {line}");
+        };
+        let index = self.pods.iter().position(|pod| pod.name == *name);
+        self.run_in(index.unwrap(), command)
+    }
+
+    fn run_in(&self, index: usize, words: &[&str]) -> Result<String, String> {
         assert_eq!(words[0], "/wallaby");
-        let pod = &self.pods[index];
-        let mut hook = Command::new("nsenter");
-        hook.arg(format!(
+        let mut command = Command::new("nsenter");
+        command.arg(format!(
             "--net=/run/netns/{}",
             self.network.namespace(index)
         ));
-        hook.arg(SCRIPT)
+        command
+            .arg(SCRIPT)
             .args(&words[1..])
-            .envs(self.script_environment(pod));
-        Process::spawn(hook, &self.log_file(pod))
-            .wait(TIMEOUT)
-            .success()
+            .envs(self.script_environment(&self.pods[index]));
+        let file = self.dir.path().join("command.log");
+        fs::write(&file, "").unwrap();
+        let status = Process::spawn(command, &file).wait(2 * TIMEOUT);
+        let output = fs::read_to_string(file).unwrap();
+        println!("{}: {}\n{output}", self.name(index), words.join(" "));
+        if status.success() {
+            Ok(output)
+        } else {
+            Err(output)
+        }
     }
 
     /// The variables of a pod's container, and those that [`SCRIPT`] needs.
@@ -284,7 +331,7 @@ impl Pods {
 
     /// Creates the volumes of a pod, and returns the list for `pod.sh`.
     fn mounts(&self, pod: &Pod) -> String {
-        let mut mounts = vec![format!("ro /wallaby {}", process::binary().display())];
+        let mut mounts = vec![format!("ro /wallaby {}", pod.binary.display())];
         // Unlike the released binary, the one under test is linked dynamically.
         let system = ["/dev", "/lib", "/lib64", "/proc"].into_iter();
         let system = system.filter(|path| Path::new(path).exists());
@@ -315,8 +362,11 @@ impl Pods {
                 fs::create_dir_all(&dir).unwrap();
                 let mode = volume["secret"]["defaultMode"].as_u64().unwrap();
                 for (key, content) in self.secret(&volume["secret"]["secretName"]) {
-                    fs::write(dir.join(&key), content).unwrap();
-                    share(&dir.join(&key), mode | 0o440);
+                    // A running node may read the file at any time.
+                    let new = dir.join("new");
+                    fs::write(&new, content).unwrap();
+                    share(&new, mode | 0o440);
+                    fs::rename(new, dir.join(key)).unwrap();
                 }
                 return dir;
             }
@@ -367,6 +417,8 @@ fn pods_of(objects: &[Value]) -> Vec<Pod> {
         pods.extend(ordinals.map(|ordinal| Pod {
             name: format!("{}-{ordinal}", text(&set["metadata"]["name"])),
             set: set["spec"].clone(),
+            binary: process::binary().to_owned(),
+            is_outdated: false,
             process: None,
         }));
     }

@@ -1,18 +1,40 @@
-//! The chart's checks of the running release, against a server with the part of Kubernetes' API
+//! Upgrades of a release. The chart's checks run against a server with the part of Kubernetes' API
 //! that Helm's `lookup` needs.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::{fs, thread};
+use std::path::PathBuf;
+use std::{env, fs, thread};
 
 use serde_json::{Value, json};
 use wal_tests::third_party::Setup;
 
-use super::{helm, secret, setup};
+use super::pods::Pods;
+use super::{VOTERS, assert_rows, execute, helm, helm_on, parse, secret, setup};
+
+/// The metadata of an object that belongs to the release.
+fn owned(name: &str) -> Value {
+    json!({
+        "name": name,
+        "labels": {"app.kubernetes.io/managed-by": "Helm"},
+        "annotations": {
+            "meta.helm.sh/release-name": "wallaby",
+            "meta.helm.sh/release-namespace": "shop",
+        },
+    })
+}
 
 /// The response to a GET request. `pods` has a letter for each voter: ready, unready, terminating
 /// or missing.
-fn object(path: &str, pods: &str) -> Option<Value> {
+fn object(path: &str, pods: &str, secrets: &[Value]) -> Option<Value> {
+    if let Some(name) = path.strip_prefix("/api/v1/namespaces/shop/secrets/") {
+        let mut secret = secrets
+            .iter()
+            .find(|it| it["metadata"]["name"] == name)?
+            .clone();
+        secret["metadata"] = owned(name);
+        return Some(secret);
+    }
     let resources = |version: &str, kinds: &[&str]| {
         let resource = |kind: &&str| {
             let name = format!("{}s", kind.to_lowercase());
@@ -37,24 +59,9 @@ fn object(path: &str, pods: &str) -> Option<Value> {
         "/apis/apps/v1/namespaces/shop/statefulsets/wallaby" => json!({
             "apiVersion": "apps/v1",
             "kind": "StatefulSet",
-            "metadata": {
-                "name": "wallaby",
-                "labels": {"app.kubernetes.io/managed-by": "Helm"},
-                "annotations": {
-                    "meta.helm.sh/release-name": "wallaby",
-                    "meta.helm.sh/release-namespace": "shop",
-                },
-            },
+            "metadata": owned("wallaby"),
             "spec": {"replicas": pods.len()},
         }),
-        "/api/v1/namespaces/shop/secrets/old" => {
-            let users = r#"[{"username": "wallaby-node", "perms": ["join"]}]"#;
-            secret("old", &[("users.json", users)])
-        }
-        "/api/v1/namespaces/shop/secrets/new" => {
-            let users = r#"[{"username": "wallaby-node", "perms": ["join", "status"]}]"#;
-            secret("new", &[("users.json", users), ("ca.crt", "PEM")])
-        }
         _ => {
             let ordinal = path.strip_prefix("/api/v1/namespaces/shop/pods/wallaby-")?;
             let state = pods
@@ -73,12 +80,12 @@ fn object(path: &str, pods: &str) -> Option<Value> {
 }
 
 /// Answers one request. Returns `None` for a connection without one.
-fn respond(mut stream: &TcpStream, pods: &str) -> Option<()> {
+fn respond(mut stream: &TcpStream, pods: &str, secrets: &[Value]) -> Option<()> {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.first()?.split([' ', '?']).nth(1)?;
     let (status, body) =
-        object(path, pods).map_or((404, String::new()), |it| (200, it.to_string()));
+        object(path, pods, secrets).map_or((404, String::new()), |it| (200, it.to_string()));
     let headers = "Content-Type: application/json\r\nConnection: close";
     drop(write!(
         stream,
@@ -87,7 +94,13 @@ fn respond(mut stream: &TcpStream, pods: &str) -> Option<()> {
     Some(())
 }
 
-fn upgrade(setup: &Setup, pods: &str, values: &Value) -> Result<String, String> {
+/// Runs a command of `helm` without effect, on a release with these pods and Secrets.
+fn dry_run(
+    setup: &Setup,
+    command: &str,
+    (pods, secrets): (&str, &[Value]),
+    values: &Value,
+) -> Result<String, String> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, file) = (listener.local_addr().unwrap(), setup.path("kubeconfig"));
     let config = json!({
@@ -98,9 +111,9 @@ fn upgrade(setup: &Setup, pods: &str, values: &Value) -> Result<String, String> 
     fs::write(&file, config.to_string()).unwrap();
     let config = format!("--kubeconfig={}", file.display());
     thread::scope(|scope| {
-        scope.spawn(|| while respond(&listener.accept().unwrap().0, pods).is_some() {});
+        scope.spawn(|| while respond(&listener.accept().unwrap().0, pods, secrets).is_some() {});
         let words = [
-            "template",
+            command,
             "--dry-run=server",
             "--disable-openapi-validation",
             &config,
@@ -110,6 +123,12 @@ fn upgrade(setup: &Setup, pods: &str, values: &Value) -> Result<String, String> 
         drop(TcpStream::connect(address));
         rendered
     })
+}
+
+/// The notes that an installation prints.
+pub(super) fn notes(setup: &Setup, values: &Value) -> String {
+    let printed = dry_run(setup, "install", ("", &[]), values).unwrap();
+    printed.split_once("\nNOTES:\n").unwrap().1.to_owned()
 }
 
 #[test]
@@ -135,7 +154,12 @@ fn upgrade_is_rejected_while_another_voter_is_down() {
         ("rrruu", json!({"count": 3, "confirmScaleDownTo": 3}), None),
     ] {
         match (
-            upgrade(&setup, pods, &json!({ "voters": voters })),
+            dry_run(
+                &setup,
+                "template",
+                (pods, &[]),
+                &json!({ "voters": voters }),
+            ),
             expected,
         ) {
             (Ok(_), None) => {}
@@ -149,10 +173,80 @@ fn upgrade_is_rejected_while_another_voter_is_down() {
 #[ignore = "third party: cargo test-all --ci"]
 fn upgrade_is_rejected_if_the_hook_could_not_work() {
     let Some(setup) = setup() else { return };
+    let users = |perms| json!([{"username": "wallaby-node", "perms": perms}]).to_string();
+    let secrets = [
+        secret("old", &[("users.json", &users(["join"]))]),
+        secret(
+            "new",
+            &[("users.json", &users(["status"])), ("ca.crt", "PEM")],
+        ),
+    ];
     for key in ["httpTLS", "auth"] {
-        let with = |name| upgrade(&setup, "rrr", &json!({ key: {"secretName": name} }));
+        let with = |name| {
+            let values = json!({ key: {"secretName": name} });
+            dry_run(&setup, "template", ("rrr", &secrets), &values)
+        };
         let error = with("old").unwrap_err();
         assert!(error.contains("the preStop hook needs"), "{error}");
         with("new").unwrap();
     }
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
+fn former_values_change_nothing_but_the_notes() {
+    let Some(setup) = setup() else { return };
+    let with = |exists: Value, restores: Value| {
+        let mut values = json!({"nodeTLS": {"secretName": "peer"}, "archive": {"url": "s3://b"}});
+        if !exists.is_null() {
+            (values["clusterExists"], values["archive"]["autoRestore"]) = (exists, restores);
+        }
+        let has_warning = notes(&setup, &values).contains("have no effect");
+        (helm(&setup, &["template"], &values).unwrap(), has_warning)
+    };
+    let (manifests, has_warning) = with(Value::Null, Value::Null);
+    assert!(!has_warning);
+    for exists in [false, true] {
+        assert_eq!(
+            with(exists.into(), (!exists).into()),
+            (manifests.clone(), true)
+        );
+    }
+}
+
+#[test]
+#[ignore = "run before a release, with WAL_OLD_BINARY and WAL_OLD_CHART; see wal-tests/README.md"]
+fn previous_release_upgrades_with_its_values_by_hand() {
+    let variables = ["WAL_OLD_BINARY", "WAL_OLD_CHART"];
+    let [binary, chart] = variables.map(|name| PathBuf::from(env::var_os(name).expect(name)));
+    let setup = setup().unwrap();
+    let hash = wallaby_http::auth::password::hash("secret").unwrap();
+    let values = json!({
+        "auth": {"users": [{"username": "app", "password": hash, "perms": ["query", "execute"]}]},
+        "archive": {"claimName": "backups", "autoRestore": true},
+        "clusterExists": false,
+    });
+    let mut objects = parse(&helm_on(&chart, &setup, &["template", "wallaby"], &values).unwrap());
+    let (mut pods, app) = (Pods::create(objects.clone()).unwrap(), ["-u", "app:secret"]);
+    pods.use_binary(&binary);
+    pods.start_all();
+    execute(&pods, 0, "CREATE TABLE t(v)", &app);
+
+    objects.retain(|it| it["kind"] == "Secret");
+    pods.upgrade(parse(
+        &dry_run(&setup, "template", ("rrr", &objects), &values).unwrap(),
+    ));
+    for pod in [2, 1, 0] {
+        assert!(pods.pre_stop(pod));
+        pods.stop(pod);
+        execute(&pods, (pod + 1) % 3, "INSERT INTO t VALUES(1)", &app);
+        if pod == 2 {
+            // The leader that must admit this pod again has the previous version.
+            pods.destroy(pod);
+        }
+        pods.start_all();
+    }
+    assert_rows(&mut pods, VOTERS, 3, &app);
+    let status = "kubectl exec -n shop wallaby-0 -- /wallaby status --wait-seconds=60";
+    pods.kubectl(status).unwrap();
 }

@@ -1,4 +1,4 @@
-{{/* The flags that voters and read replicas share, as a YAML list. */}}
+{{/* The flags of voters and read replicas, as a YAML list. The context also has `isVoter`. */}}
 {{- define "wallaby.flags" -}}
 {{- $name := include "wallaby.name" . -}}
 {{- $domain := include "wallaby.domain" . -}}
@@ -6,62 +6,55 @@
 {{- range until (int .Values.voters.count) -}}
 {{- $voters = append $voters (printf "%s-%d.%s:4002" $name . $domain) -}}
 {{- end -}}
-- -node-id=$(POD_NAME)
-- -http-addr=0.0.0.0:4001
-- -http-adv-addr=$(POD_NAME).{{ $domain }}:4001
-- -http-allow-host={{ $name }}.{{ .Release.Namespace }}.svc,{{ $name }}-read.{{ .Release.Namespace }}.svc,{{ $name }}.{{ .Release.Namespace }},{{ $name }}-read.{{ .Release.Namespace }}
-- -raft-addr=0.0.0.0:4002
-- -raft-adv-addr=$(POD_NAME).{{ $domain }}:4002
-- -join={{ join "," $voters }}
-{{- /* Scheduling the other pods and provisioning their volumes can take minutes. */}}
-- -join-attempts=200
+- --node-id=$(POD_NAME)
+- --http-addr=0.0.0.0:4001
+- --http-adv-addr=$(POD_NAME).{{ $domain }}:4001
+- --http-allow-host={{ $name }}.{{ .Release.Namespace }}.svc,{{ $name }}-read.{{ .Release.Namespace }}.svc,{{ $name }}.{{ .Release.Namespace }},{{ $name }}-read.{{ .Release.Namespace }}
+- --raft-addr=0.0.0.0:4002
+- --raft-adv-addr=$(POD_NAME).{{ $domain }}:4002
+{{- /* A node that is in its own list waits for its cluster, however late `init` is run. */}}
+{{- if not .isVoter }}
+{{- $voters = append $voters (printf "$(POD_NAME).%s:4002" $domain) }}
+{{- end }}
+- --join={{ join "," $voters }}
 {{- /* A removed pod can restart before it is deleted, and must not count toward the quorum. */}}
-- -rejoin=false
+- --rejoin=false
 {{- if .Values.nodeTLS.clusterKeySecretName }}
-- -cluster-key=/etc/wallaby/node/cluster.key
+- --cluster-key=/etc/wallaby/node/cluster.key
 {{- else }}
-- -node-cert=/etc/wallaby/node/tls.crt
-- -node-key=/etc/wallaby/node/tls.key
-- -node-ca-cert=/etc/wallaby/node/ca.crt
-- -node-verify-client
+- --node-cert=/etc/wallaby/node/tls.crt
+- --node-key=/etc/wallaby/node/tls.key
+- --node-ca-cert=/etc/wallaby/node/ca.crt
+- --node-verify-client
 {{- if not .Values.nodeTLS.secretName }}
-- -node-verify-server-name={{ $name }}
+- --node-verify-server-name={{ $name }}
 {{- end }}
 {{- with .Values.nodeTLS.commonName }}
-- {{ printf "-node-verify-common-name=%s" . | quote }}
+- {{ printf "--node-verify-common-name=%s" . | quote }}
 {{- end }}
 {{- end }}
 {{- if .Values.httpTLS.secretName }}
-- -http-cert=/etc/wallaby/http/tls.crt
-- -http-key=/etc/wallaby/http/tls.key
+- --http-cert=/etc/wallaby/http/tls.crt
+- --http-key=/etc/wallaby/http/tls.key
 {{- end }}
 {{- if or .Values.auth.users .Values.auth.secretName }}
-- -auth=/etc/wallaby/auth/users.json
-- -join-as=wallaby-node
-- -join-as-password-file=/etc/wallaby/auth/join-password
+- --auth=/etc/wallaby/auth/users.json
+{{- /* Only a leader of 0.5.0 demands this. A new pod that it rejected would stall the upgrade. */}}
+- --join-as=wallaby-node
+- --join-as-password-file=/etc/wallaby/auth/join-password
 {{- end }}
 {{- end -}}
 
 {{/* The further flags of voters. Only a leader archives, so read replicas need no archive. */}}
 {{- define "wallaby.voterFlags" -}}
-- -bootstrap-expect={{ .Values.voters.count }}
-- -bootstrap-expect-timeout=10m
-{{- if .Values.clusterExists }}
-- -cluster-exists
-{{- end }}
-- -cluster-name={{ .Values.clusterName | default (print .Release.Namespace "/" .Release.Name) }}
+- --cluster-name={{ .Values.clusterName | default (print .Release.Namespace "/" .Release.Name) }}
 {{- with include "wallaby.archive" . }}
-- {{ printf "-archive=%s" . | quote }}
-- -archive-keep={{ $.Values.archive.keep }}
-{{- if $.Values.archive.autoRestore }}
-- {{ printf "-auto-restore=%s" . | quote }}
+- {{ printf "--archive=%s" . | quote }}
+- --archive-keep={{ $.Values.archive.keep }}
 {{- end }}
-{{- if $.Values.archive.keySecretName }}
-- -archive-key=/etc/wallaby/archive/archive.key
-{{- end }}
-{{- else }}
-{{- if .Values.archive.url }}
-- -archive=off
-{{- end }}
+{{- if eq (.Values.archive.url | default "") "off" }}
+- --archive=off
+{{- else if .Values.archive.keySecretName }}
+- --archive-key=/etc/wallaby/archive/archive.key
 {{- end }}
 {{- end -}}

@@ -26,7 +26,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 
-{{/* The value of -archive, or nothing if there is no archive. */}}
+{{/* The value of --archive, or nothing if there is no archive. */}}
 {{- define "wallaby.archive" -}}
 {{- if .Values.archive.claimName -}}
 file:///archive/{{ include "wallaby.name" . }}

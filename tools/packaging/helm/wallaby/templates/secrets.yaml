@@ -30,7 +30,9 @@ data:
 {{- with lookup "v1" "Secret" .Release.Namespace $secret }}
 {{- $password = get .data "join-password" | b64dec }}
 {{- end }}
-{{- $users := list (dict "username" "wallaby-node" "password" $password "perms" (list "join" "status")) }}
+{{- /* The user of the commands in a pod: `init` needs join and load, and the hook needs status. */}}
+{{- $perms := list "join" "load" "status" }}
+{{- $users := list (dict "username" "wallaby-node" "password" $password "perms" $perms) }}
 {{- /* The kubelet's probes have no credentials. */}}
 {{- $anonymous := list "ready" }}
 {{- range .Values.auth.users }}

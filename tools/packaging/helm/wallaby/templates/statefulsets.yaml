@@ -4,7 +4,8 @@
 {{- range $component, $role := dict "voter" $values.voters "read-replica" $values.readReplicas }}
 {{- if $role.count }}
 {{- $isVoter := eq $component "voter" }}
-{{- $archive := ternary $values.archive dict (and $isVoter (ne (include "wallaby.archive" $) "")) }}
+{{- /* Without a destination, the Secrets of the archive serve `init --copy`. */}}
+{{- $archive := ternary $values.archive dict (and $isVoter (ne ($values.archive.url | default "") "off")) }}
 {{- $generatedUsers := ternary "" (print $name "-generated-users") (empty $values.auth.users) }}
 {{- $stopWait := ternary (int $values.voters.stopWaitSeconds) 0 $isVoter }}
 {{- /* The Secret of each directory in /etc/wallaby. */}}
@@ -23,7 +24,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ $role.count }}
-  # No pod is ready until the voters have found each other, so they must start together.
+  # No pod is ready before `init`, which needs every voter, so they must start together.
   podManagementPolicy: Parallel
   # Before Kubernetes 1.37, this makes an update ignore pods that are down; see validate.yaml.
   selector:
@@ -99,7 +100,7 @@ spec:
             # For commands in the pod. Kubernetes expands no variables in a hook's arguments.
             - name: WALLABY_HOST
               value: {{ lower $scheme }}://$(POD_NAME).{{ include "wallaby.domain" $ }}:4001
-            {{- if and $stopWait $secrets.auth }}
+            {{- if and $isVoter $secrets.auth }}
             - name: JOIN_PASSWORD
               valueFrom:
                 secretKeyRef: {name: {{ quote $secrets.auth }}, key: join-password}
@@ -113,11 +114,11 @@ spec:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
           args:
-            {{- include "wallaby.flags" $ | nindent 12 }}
+            {{- include "wallaby.flags" (dict "isVoter" $isVoter "Release" $.Release "Values" $values) | nindent 12 }}
             {{- if $isVoter }}
             {{- include "wallaby.voterFlags" $ | nindent 12 }}
             {{- else }}
-            - -raft-non-voter
+            - --raft-non-voter
             {{- end }}
             {{- range $role.extraArgs }}
             - {{ quote . }}
@@ -134,10 +135,10 @@ spec:
                 command:
                   - /wallaby
                   - status
-                  - -stop=.
-                  - -wait-seconds={{ $stopWait }}
+                  - --stop=.
+                  - --wait-seconds={{ $stopWait }}
                   {{- if $secrets.http }}
-                  - -ca-cert=/etc/wallaby/http/ca.crt
+                  - --ca-cert=/etc/wallaby/http/ca.crt
                   {{- end }}
           {{- end }}
           # Allows an hour for a start that has to verify or recover a large database.
@@ -146,7 +147,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 1800
-          # Checks only that the process responds. Loss of the quorum must not restart a node.
+          # Checks only that the process responds. A node may wait for `init`, or for a quorum.
           livenessProbe:
             httpGet: {path: "/readyz?noleader", port: http, scheme: {{ $scheme }}}
             periodSeconds: 10

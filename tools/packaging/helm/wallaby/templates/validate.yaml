@@ -33,8 +33,6 @@
 {{- fail "archive.url must start with s3://, gs:// or az://; for a volume, set archive.claimName" }}
 {{- else if regexMatch "^[a-z0-9]+://[^/]*@" $url }}
 {{- fail "archive.url must not contain credentials; use archive.credentialsSecretName" }}
-{{- else if and (or .keySecretName .credentialsSecretName) (not (or $url .claimName)) }}
-{{- fail "archive has a Secret but no destination; set archive.url or archive.claimName" }}
 {{- end }}
 {{- end }}
 
