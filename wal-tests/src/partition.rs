@@ -109,7 +109,7 @@ pub fn prepare(
             (cluster, Network::Switched(switched))
         }
         None => {
-            let (cluster, links) = prepare_behind_proxies(nodes, flags, seed);
+            let (cluster, links) = prepare_behind_proxies(nodes, &Formation::Expect, flags, seed);
             (cluster, Network::Proxies(links))
         }
     }
@@ -136,8 +136,13 @@ pub fn prepare_in_namespaces(switched: &Switched, nodes: usize, flags: &[&str]) 
 
 /// Prepares nodes that advertise and join their proxy addresses, without starting them.
 #[must_use]
-pub fn prepare_behind_proxies(nodes: usize, flags: &[&str], seed: u64) -> (ProcessCluster, Links) {
-    let mut cluster = ProcessCluster::prepare(nodes, &Formation::Expect, flags);
+pub fn prepare_behind_proxies(
+    nodes: usize,
+    formation: &Formation,
+    flags: &[&str],
+    seed: u64,
+) -> (ProcessCluster, Links) {
+    let mut cluster = ProcessCluster::prepare(nodes, formation, flags);
     let own: Vec<SocketAddr> = (0..nodes)
         .map(|node| {
             let addr = value_of(cluster.arguments(node), "-raft-addr");

@@ -7,6 +7,7 @@
 
 mod application;
 mod faults;
+mod init;
 mod ledger;
 mod load;
 mod mistakes;
@@ -32,6 +33,7 @@ use load::Writers;
 
 pub use application::HostFault;
 pub use faults::LastingFault;
+pub use init::Init;
 pub use load::Load;
 pub use mistakes::Mistake;
 
@@ -46,7 +48,8 @@ pub enum Promise {
     StopNode,
     /// A backup of every database succeeds at the first attempt, and is complete.
     Backup,
-    /// After all nodes are destroyed, the archive restores everything but the last 10 s.
+    /// After all nodes are destroyed, `init --recover` restores everything but the last 10 s, even
+    /// if the operator tries the other kinds of `init` first.
     Restore,
     /// The mounted application commits, and does so again within 30 s after its host is destroyed.
     DestroyHost,
@@ -195,7 +198,7 @@ impl Drill {
             } else {
                 "faults"
             });
-            self.has_clone |= matches!(fault, LastingFault::Operator(_, Mistake::StrayClone));
+            self.has_clone |= self.site.has_clone();
             if !matches!(fault, LastingFault::Restarted(_) | LastingFault::Wiped(_)) {
                 known_at = Some(Instant::now() + STALENESS_MAX);
             }
@@ -422,6 +425,7 @@ impl Drill {
                 self.ledger
                     .excuse(pledge.asked_at - LOSS_MAX..Instant::now());
                 self.end_faults();
+                self.site.recover();
                 self.wait_healthy();
                 assert_kept(self.ledger.check(&addresses, Duration::ZERO));
             }

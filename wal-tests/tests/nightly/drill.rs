@@ -71,8 +71,13 @@ fn random_faults_break_no_promise() {
 fn every_mistake_is_harmless_or_reported() {
     let mut random = Random::new(seed());
     run(Drill::start(random.bits(), 3, 4, false), |drill| {
-        for mistake in Mistake::ALL {
-            drill.set_load(random.pick(&[Load::Idle, Load::Light]));
+        let drawn = Mistake::ALL.map(|mistake| match mistake {
+            Mistake::Rehearsal => (mistake, Load::Idle),
+            _ => (mistake, random.pick(&[Load::Idle, Load::Light])),
+        });
+        // `init` can reject a rehearsal only while the cluster is busy, so it gets both loads.
+        for (mistake, load) in drawn.into_iter().chain([(Mistake::Rehearsal, Load::Light)]) {
+            drill.set_load(load);
             let fault = LastingFault::Operator(random.below(3), mistake);
             drill.run_round(&[fault], seconds(0)..seconds(2), Promise::Write);
             drill.test_when_promised(Promise::Restore);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, UNIX_EPOCH};
 
 use super::application::{Application, HostFault};
+use super::init;
 use super::mistakes::{Made, Mistake};
 use crate::certificates::{CertificateAuthority, Files};
 use crate::cluster::{Formation, ProcessCluster};
@@ -144,7 +145,6 @@ impl Site {
         let url = format!("file://{}", store.path().display());
         let flags = [
             &format!("-archive={url}"),
-            &format!("-auto-restore={url}"),
             &format!("-database-max-open={open_max}"),
             "-database-sleep-after=1s",
             "-log-segment=1MiB",
@@ -153,7 +153,8 @@ impl Site {
             "-raft-election-timeout=1200ms",
         ];
         // The certificates are issued for the loopback address.
-        let (mut cluster, links) = partition::prepare_behind_proxies(nodes, &flags, seed);
+        let (mut cluster, links) =
+            partition::prepare_behind_proxies(nodes, &Formation::Init, &flags, seed);
         if stalls && !crate::torture::use_stalling_disks(&mut cluster) {
             return None;
         }
@@ -167,7 +168,7 @@ impl Site {
         // Neither this size nor the transaction limit allows a restore in one transaction.
         let size_mib = 192 + 12 * open_max as u64;
         let disks = Disks::mount(&cluster, true).with_size(size_mib << 20);
-        cluster.start_all(&Formation::Expect);
+        cluster.start_all(&Formation::Init);
         Some(Self {
             application: None,
             disks,
@@ -301,6 +302,16 @@ impl Site {
             LastingFault::Operator(node, Mistake::MissingVolume) => Some(*node),
             _ => None,
         })
+    }
+
+    /// Whether the current mistake has let another cluster write to the archive.
+    pub(super) fn has_clone(&self) -> bool {
+        self.mistake.as_ref().is_some_and(|made| made.has_clone)
+    }
+
+    /// Starts the restore of the cluster, whose nodes run without data.
+    pub(super) fn recover(&mut self) {
+        init::recover(&mut self.cluster);
     }
 
     /// Kills nodes and deletes their data.

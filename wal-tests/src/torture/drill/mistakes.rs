@@ -4,8 +4,10 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::init::{self, Init};
 use crate::cluster::{Formation, ProcessCluster};
 use crate::databases::{api, at, client};
+use crate::torture::disks;
 use crate::{process, scratch};
 
 /// A mistake that is made while one node is down.
@@ -21,8 +23,10 @@ pub enum Mistake {
     MissingVolume,
     /// The node's files that match this pattern are deleted.
     DeletedFiles(&'static str),
-    /// A restored copy keeps the cluster's `--archive`, and drops all tables.
-    StrayClone,
+    /// A rehearsal of `init --recover` keeps the cluster's `--archive`, and drops all tables.
+    Rehearsal,
+    /// The node loses its data, and the operator runs `init` on it and then on every other node.
+    NeedlessInit(Init),
 }
 
 /// What a mistake leaves until it is corrected.
@@ -30,12 +34,14 @@ pub(super) struct Made {
     pub(super) node: usize,
     /// The right arguments of the node.
     pub(super) arguments: Vec<String>,
+    /// Whether another cluster has written to the archive.
+    pub(super) has_clone: bool,
     _dir: scratch::Dir,
 }
 
 impl Mistake {
     /// Every mistake.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 11] = [
         Self::DifferingFlag,
         Self::MissingFlag,
         Self::ChangedArchive,
@@ -43,7 +49,10 @@ impl Mistake {
         Self::DeletedFiles("*.log"),
         Self::DeletedFiles("*.seg"),
         Self::DeletedFiles("*-wal"),
-        Self::StrayClone,
+        Self::Rehearsal,
+        Self::NeedlessInit(Init::New),
+        Self::NeedlessInit(Init::Recover),
+        Self::NeedlessInit(Init::Copy),
     ];
 
     pub(super) fn make(self, cluster: &mut ProcessCluster, node: usize) -> Made {
@@ -51,13 +60,14 @@ impl Mistake {
         let dir = scratch::in_memory();
         let path = dir.path().display().to_string();
         let right = cluster.arguments(node).clone();
-        let names_archive = |argument: &String| argument.contains("=file://");
+        let archive = format!("-archive={}", init::archive(&right));
         let mut wrong = right.clone();
+        let mut has_clone = false;
         match self {
             Self::DifferingFlag => wrong.insert(0, "-http-max-response=1KiB".to_owned()),
-            Self::MissingFlag => wrong.retain(|it| !names_archive(it)),
+            Self::MissingFlag => wrong.retain(|it| *it != archive),
             Self::ChangedArchive => {
-                wrong.retain(|it| !names_archive(it));
+                wrong.retain(|it| *it != archive);
                 wrong.insert(0, format!("-archive=file://{path}"));
             }
             Self::MissingVolume => *wrong.last_mut().expect("no data directory") = path,
@@ -67,23 +77,35 @@ impl Mistake {
                     .args(["-name", pattern, "-delete"]);
                 assert!(find.status().is_ok_and(|status| status.success()));
             }
-            Self::StrayClone => {
-                let flags = right.iter().filter(|it| names_archive(it));
-                run_clone(&Vec::from_iter(flags.map(String::as_str)));
+            Self::Rehearsal => has_clone = rehearse(&archive),
+            Self::NeedlessInit(_) => {
+                disks::wipe(cluster.data_dir(node)).expect("failed to wipe the data directory");
             }
         }
         *cluster.arguments(node) = wrong;
         cluster.start_node(node);
+        if let Self::NeedlessInit(init) = self {
+            for offset in 0..cluster.size() {
+                init.repeat(cluster, (node + offset) % cluster.size());
+            }
+        }
         Made {
             node,
             arguments: right,
+            has_clone,
             _dir: dir,
         }
     }
 }
 
-fn run_clone(flags: &[&str]) {
-    let mut clone = ProcessCluster::start(1, &Formation::Join, flags);
+/// Returns whether the rehearsal has taken over the archive.
+fn rehearse(archive_flag: &str) -> bool {
+    let mut clone = ProcessCluster::prepare(1, &Formation::Init, &[archive_flag]);
+    clone.start_node(0);
+    if !init::try_takeover(&mut clone) {
+        return false;
+    }
+    clone.wait_ready(0);
     let listed = clone.wait("the catalog of the clone", |clone| {
         let response = api(clone.address(0), "GET", "", &Value::Null);
         (response.status == 200)
@@ -101,6 +123,7 @@ fn run_clone(flags: &[&str]) {
         }
     }
     clone.stop(0);
+    true
 }
 
 /// Runs the command with which a remedy selects a timeline, and returns whether it has one.

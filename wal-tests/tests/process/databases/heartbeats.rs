@@ -20,7 +20,7 @@ fn start(lease: &str) -> (ProcessCluster, Links, usize) {
         "-database-sleep-after=1h",
         "-log-level=debug",
     ];
-    let (mut cluster, links) = prepare_behind_proxies(3, &flags, seed());
+    let (mut cluster, links) = prepare_behind_proxies(3, &Formation::Expect, &flags, seed());
     cluster.start_all(&Formation::Expect);
     create(cluster.address(0), "a");
     execute(cluster.address(0), "a", "CREATE TABLE t AS SELECT 0 AS n");

@@ -134,7 +134,8 @@ fn token_of_each_request_sets_the_level_on_any_node() {
 #[test]
 fn isolated_node_serves_no_stale_read() {
     let file = UsersFile::new(&users("weak"));
-    let (mut cluster, links) = prepare_behind_proxies(3, &["-auth", file.text()], seed());
+    let (mut cluster, links) =
+        prepare_behind_proxies(3, &Formation::Expect, &["-auth", file.text()], seed());
     cluster.start_all(&Formation::Expect);
     let (nodes, mut ann) = (cluster.addresses(), login("ann"));
     ann.execute(&nodes[0], CREATE).unwrap();

@@ -53,7 +53,7 @@ impl ServerBinary {
         flags: &[&str],
     ) -> (ProcessCluster, Option<Links>) {
         let (mut cluster, links) = if let Some(delay) = delay {
-            let (cluster, links) = prepare_behind_proxies(NODES, flags, 1);
+            let (cluster, links) = prepare_behind_proxies(NODES, &Formation::Expect, flags, 1);
             links.set_path(links::Path {
                 delay,
                 datagram_bytes_max: usize::MAX,
