@@ -45,11 +45,11 @@ pub(crate) struct MountFlags {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     allow_other: bool,
-    /// Start the command although the database is empty, or new to the application.
+    /// Start the command as a new application on an empty database, unless PATH has a record.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     create: bool,
-    /// Record that PATH belongs to this database from now on, and exit without mounting.
+    /// Record that PATH belongs to this database and its application, and exit without mounting.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL",
         conflicts_with = "command")]
@@ -181,13 +181,13 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
         name: flags.name,
         cluster,
         allows_others: flags.allow_other,
-        may_create: flags.create,
         command: flags
             .command
             .split_first()
             .map(|(program, arguments)| CommandConfig {
                 program: program.clone(),
                 arguments: arguments.to_vec(),
+                may_create: flags.create,
                 hidden_variables,
                 health_url: flags.health_url,
                 start_timeout: flags.start_timeout,

@@ -46,11 +46,31 @@ impl Mount {
     }
 
     /// Prepares a mount of the nodes at `hosts` in place, without starting it. `command` follows
-    /// `--`, unless it is empty. It gets `--create`, because tests create their tables over HTTP.
+    /// `--`, unless it is empty. Its path then gets a record from `--rebind`, which needs a leader.
+    ///
+    /// # Panics
+    ///
+    /// If `--rebind` fails.
     #[must_use]
     pub fn prepare(hosts: &[String], flags: &[&str], command: &[&str]) -> Self {
-        let flags = [flags, command.first().map(|_| "-create").as_slice()].concat();
-        Self::prepare_with(process::binary(), hosts, &flags, command).in_place()
+        let mount = Self::prepare_with(process::binary(), hosts, flags, command).in_place();
+        if !command.is_empty() {
+            let mut words = mount.command_line[1..].iter().map(String::as_str);
+            let mut rebind: Vec<_> = words.by_ref().take(5).chain(["-rebind"]).collect();
+            let mut is_common = true;
+            for word in words.by_ref().take(flags.len()) {
+                if word.starts_with('-') {
+                    is_common = !["-health", "-ready", "-stop"]
+                        .iter()
+                        .any(|it| word.starts_with(it));
+                }
+                rebind.extend(is_common.then_some(word));
+            }
+            rebind.extend(words.take_while(|word| *word != "--"));
+            let output = process::run(&rebind);
+            assert!(output.status.success(), "{output:?}");
+        }
+        mount
     }
 
     /// Like [`Self::prepare`], for a directory.

@@ -26,8 +26,6 @@ pub struct MountConfig {
     pub cluster: ClusterConfig,
     /// Whether other users have the access that the mount point's owner, group and mode grant.
     pub allows_others: bool,
-    /// Whether the application may start on an empty or unclaimed database. A record prevails.
-    pub may_create: bool,
     /// With a command, the mount competes for the lease, and writes only while it holds it.
     pub command: Option<CommandConfig>,
     /// Adopts an existing file.
@@ -51,6 +49,8 @@ pub struct CommandConfig {
     pub program: OsString,
     /// The program's arguments.
     pub arguments: Vec<OsString>,
+    /// Whether a path without a record may start a new application on an empty database.
+    pub may_create: bool,
     /// The environment variables that the command does not inherit.
     pub hidden_variables: Vec<&'static str>,
     /// A URL that responds with a status below 400 while the command works.

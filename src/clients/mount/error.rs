@@ -77,7 +77,7 @@ pub enum MountError {
          behind, and use this database instead, run `{rebind}`"
     )]
     OtherDatabase {
-        /// The file or the directory.
+        /// The file.
         path: PathBuf,
         /// The name in the record.
         recorded: String,
@@ -103,28 +103,17 @@ pub enum MountError {
     /// The database of this path has lost its tables. Has the command that rebinds the path.
     #[error(
         "the database of {0} had tables, and is now empty; restore its data. To begin again \
-         without that, run `{1}`, and then mount with --create"
+         without that, run `{1}`"
     )]
     Emptied(PathBuf, String),
-    /// An application would take the database of this path for a new installation.
+    /// The path may not run its command. Has the cause, and the command that rebinds the path.
     #[error(
-        "neither {0} nor the cluster's database has tables. Check the path, --database and --host, \
-         and begin on the host that has the data. For a new installation, pass --create once"
+        "{0}, so the command was not started. Check the path, --database and --host. A new \
+         application needs --create, and an empty database of its own, as from `wallaby database \
+         create NAME`. A standby needs a copy of the record FILE.wallaby from another host. Only \
+         if this path may take over the data in this database, run `{1}`"
     )]
-    Empty(PathBuf),
-    /// Neither this path nor the cluster connects the command with the tables of the database.
-    #[error(
-        "{0} is a new path, and no mount has run a command on this database, so its tables may be \
-         another application's. Check --database and --host. If both are right, pass --create once"
-    )]
-    Unclaimed(PathBuf),
-    /// The command seems to be another application. Has the command that rebinds the path.
-    #[error(
-        "the application on this database uses another file name, so this mount cannot be its \
-         standby. For a second application, run `wallaby database create NAME` and mount with \
-         --database NAME. If the file was renamed, stop the other mounts, and run `{0}`"
-    )]
-    OtherFile(String),
+    NoRecord(&'static str, String),
     /// The local file could not be loaded into the cluster, and is still in its place.
     #[error("cannot adopt {0}: {1}")]
     Adoption(PathBuf, BoxError),

@@ -22,12 +22,12 @@ use crate::fuse::sessions::{Sessions, spawn};
 use crate::leader::connection::Purpose;
 use crate::leader::link::{Identity, Link};
 use crate::leader::search::Nodes;
-use crate::path::binding::{Binding, check_directory};
+use crate::path::binding::{Binding, rebind_command};
 use crate::path::local_file::{Content, LocalFile};
 use crate::path::mount_point::{Layout, MountPoint};
 use crate::path::record::Record;
 use crate::vitals::{HUNG, WriteRight};
-use wallaby_mount_protocol::{Description, HEARTBEAT_INTERVAL};
+use wallaby_mount_protocol::HEARTBEAT_INTERVAL;
 
 /// The mounted databases.
 pub(crate) struct Mount {
@@ -41,7 +41,7 @@ pub(crate) struct Mount {
 }
 
 type Ended = oneshot::Receiver<Result<(), MountError>>;
-type Ready = oneshot::Sender<(MountedDatabase, Nodes, (Description, Record))>;
+type Ready = oneshot::Sender<(MountedDatabase, Nodes, Record)>;
 
 /// The identity and the configuration that the engines of all databases share.
 struct MountSetup {
@@ -66,7 +66,7 @@ impl Mount {
             ended.push(spawn_engine(Arc::clone(&setup), index, ready)?);
             copies.push(copy);
         }
-        let (databases, nodes, found): (Vec<_>, _, Vec<_>) = tokio::select! {
+        let (databases, nodes, records): (Vec<_>, _, Vec<_>) = tokio::select! {
             biased;
             error = first_failure(&mut ended) => return Err(error),
             Ok(copies) = try_join_all(copies) => copies.into_iter().collect(),
@@ -74,7 +74,7 @@ impl Mount {
         let adoption = (Arc::clone(&setup), databases.clone());
         tokio::select! {
             error = first_failure(&mut ended) => return Err(error),
-            adopted = blocking(move || adoption.0.adopt(&adoption.1, &found)) => adopted?,
+            adopted = blocking(move || adoption.0.adopt(&adoption.1, &records)) => adopted?,
         }
         Ok(Self {
             sessions: Sessions::mount(&setup.point.layout, &databases, &setup.config)?,
@@ -121,7 +121,6 @@ impl Mount {
 impl MountSetup {
     fn new(config: MountConfig, nodes: Nodes) -> Result<Self, MountError> {
         let point = MountPoint::acquire(&config)?;
-        check_directory(&point.layout, &config)?;
         let name = config.name.clone().unwrap_or_else(|| {
             let system = rustix::system::uname();
             let host = system.nodename().to_string_lossy();
@@ -138,11 +137,7 @@ impl MountSetup {
 
     /// Moves the data of local files into the cluster, and binds the paths. Changes nothing if a
     /// database conflicts with its file, or lacks its data.
-    fn adopt(
-        &self,
-        databases: &[MountedDatabase],
-        found: &[(Description, Record)],
-    ) -> Result<(), MountError> {
+    fn adopt(&self, databases: &[MountedDatabase], records: &[Record]) -> Result<(), MountError> {
         let files = match &self.point.layout {
             Layout::InPlace(files) => &files[..],
             Layout::Directory(_) => &[],
@@ -152,7 +147,7 @@ impl MountSetup {
         for (index, (binding, database)) in each() {
             let content = files.get(index).map(LocalFile::examine).transpose()?;
             let adopted = files.get(index).filter(|_| content == Some(Content::Data));
-            binding.check_tables(database, &found[index].0, adopted.is_some(), &self.config)?;
+            binding.check_tables(database, adopted.is_some(), &self.config)?;
             let Some(file) = adopted else { continue };
             if self.is_loaded(file, database) {
                 continue;
@@ -171,13 +166,16 @@ impl MountSetup {
             })?;
         }
         for (index, (binding, database)) in each() {
-            let replace =
-                |file: &LocalFile| file.replace(&*self.config.loader, || self.load(file, database));
+            let save = |has_loaded| binding.save(database, records[index].clone(), has_loaded);
+            // The record precedes the placeholder, so that a killed adoption can always resume.
+            let load = |file| self.load(file, database).and_then(|()| Ok(save(true)?));
+            let replace = |file| LocalFile::replace(file, &*self.config.loader, || load(file));
             let has_loaded = files.get(index).map_or(Ok(false), replace)?;
-            let (description, record) = &found[index];
-            // A WAL may have turned out to have no tables.
-            binding.check_tables(database, description, has_loaded, &self.config)?;
-            binding.save(database, record.clone(), has_loaded)?;
+            if !has_loaded {
+                // A WAL may have turned out to have no tables.
+                binding.check_tables(database, false, &self.config)?;
+                save(false)?;
+            }
             while has_loaded && !database.files.vitals.has_tables() {
                 std::thread::sleep(HEARTBEAT_INTERVAL / 10);
             }
@@ -272,13 +270,17 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
     let point = &setup.point;
     let (events, inbox) = unbounded_channel();
     let name = &binding.name;
-    let nodes = binding.nodes(&setup.nodes, &setup.config);
-    let found = nodes.clone().find_leader(Purpose::Pages).await?;
+    let search = setup.nodes.for_database(name);
+    let found = search.find_leader(Purpose::Pages).await?;
     let record = binding.check_identity(&found, &setup.config).await?;
-    let description = found.description.clone();
-    if setup.config.command.is_some() {
+    let mut nodes = found.nodes.clone();
+    if binding.has_data && found.description.application.is_none() {
+        nodes.clone().find_leader(Purpose::Adoption).await?;
+    }
+    if let (Some(application), Some(_)) = (record.application, &setup.config.command) {
+        nodes.application = Some((application, rebind_command(&setup.config)));
         // A cluster that would never grant the lease must say so before the path is changed.
-        nodes.find_leader(Purpose::Control).await?;
+        nodes.clone().find_leader(Purpose::Control).await?;
     }
     tracing::info!(cache = %point.cache.display(), "updating the local copy");
     let unusable = MountError::io(format!("use {} as --cache", point.cache.display()));
@@ -288,7 +290,6 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         None => WriteRight::Always,
     };
     let copy = LocalCopy::new(cache.map_err(unusable)?, right);
-    let nodes = found.nodes.clone();
     let mut engine = Engine::new(
         Link::with_leader(setup.identity.clone(), found),
         copy,
@@ -301,6 +302,6 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         files: Arc::clone(&engine.copy.files),
         events,
     };
-    drop(ready.send((database, nodes, (description, record))));
+    drop(ready.send((database, nodes, record)));
     engine.run_until(|_| false).await
 }

@@ -60,8 +60,8 @@ pub(crate) struct ConnectedMount {
     pub(crate) writes: bool,
     pub(crate) wants_lease: bool,
     pub(crate) rejection: Option<(String, Instant)>,
-    /// The checksum of its file name, if it has a command.
-    pub(crate) file: Option<u64>,
+    /// The ID of its application, if it has a command.
+    pub(crate) application: Option<u64>,
     report: Option<Report>,
     /// The mount to which this holder is about to be asked to yield.
     pub(crate) successor: Option<String>,
@@ -90,7 +90,7 @@ impl ConnectedMount {
             writes: writes && may_write,
             wants_lease: false,
             rejection: None,
-            file: None,
+            application: None,
             report: None,
             successor: None,
         }
@@ -287,10 +287,14 @@ impl MountRegistry {
         Some(mounts.values().find(|mount| matches(mount))?.name.clone())
     }
 
-    /// The checksum of the file name of the mount that holds the lease, while it is connected.
-    pub(crate) fn holder_file(&self, lease: MountLease) -> Option<u64> {
-        let file = |mount: &ConnectedMount| mount.file.filter(|_| lease.holder == Some(mount.id.0));
-        self.mounts.borrow().values().find_map(file)
+    /// The application of the mount that holds the lease, while it is connected.
+    pub(crate) fn holder_application(&self, lease: MountLease) -> Option<u64> {
+        let id = |mount: &ConnectedMount| {
+            mount
+                .application
+                .filter(|_| lease.holder == Some(mount.id.0))
+        };
+        self.mounts.borrow().values().find_map(id)
     }
 
     /// The name of the mount that holds the write lock.

@@ -45,9 +45,8 @@ use wallaby_store::writer_thread::WriterHandle;
 use wallaby_store::writer_thread::watches::Watches;
 use wallaby_transport::BoxFuture;
 
-/// The file name after `--rebind`: the database has an application, which may use any name. No
-/// checksum has this value, because they have 32 bits.
-const ANY_FILE: u64 = u64::MAX;
+/// Replaces the ID of an application that was forgotten, so that any can get the lease.
+const ANY_APPLICATION: u64 = u64::MAX;
 
 /// A mount's connection to this node.
 pub struct MountRequest {
@@ -57,10 +56,10 @@ pub struct MountRequest {
     pub is_control: bool,
     /// Whether the mount lost its last connection during a transaction.
     pub reclaims: bool,
-    /// Whether the application may have a new file name from now on.
+    /// Whether the last application is to be forgotten, unless it runs.
     pub rebinds: bool,
-    /// The checksum of the file name, if the mount has a command.
-    pub file: Option<u64>,
+    /// The ID of the application, if the mount has a command.
+    pub application: Option<u64>,
     /// The UUID of a named database.
     pub uuid: Option<u128>,
     /// The bytes that the mount sends.
@@ -145,21 +144,21 @@ impl Mounts {
     }
 
     /// Whether the database has had an application, which has not run since a restore. The archive
-    /// has its file name, but not the lease.
+    /// has its ID, but not the lease.
     pub(crate) fn awaits_application(&self) -> bool {
         let settings = self.settings.get();
         settings.mount_file.is_some() && settings.mount_lease.epoch == 0
     }
 
-    /// The file name that a mount with a command must have: that of the holder, or else that of the
-    /// last one, unless it has left the database empty.
-    fn application_file(&self) -> Option<u64> {
+    /// The application that can get the lease: that of the holder, or else that of the last one,
+    /// unless it has left the database empty.
+    fn application(&self) -> Option<u64> {
         let settings = self.settings.get();
         let has_data = self.restore.header_page_count() > 1;
-        let current = self.mount_registry.holder_file(settings.mount_lease);
+        let current = self.mount_registry.holder_application(settings.mount_lease);
         current.or(settings
             .mount_file
-            .filter(|file| has_data && *file != ANY_FILE))
+            .filter(|id| has_data && *id != ANY_APPLICATION))
     }
 
     /// Whether a quorum confirms that this node still leads as `leader`.

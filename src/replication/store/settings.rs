@@ -68,7 +68,7 @@ pub enum Change {
     FinalizeUpgrade,
     /// Replaces the identity, and `loaded_from` if one is given, if the database has an identity.
     Identity(ClusterId, Option<ClusterId>),
-    /// Records or forgets the file name of the mounted application.
+    /// Records or forgets the ID of the mounted application.
     MountFile(Option<u64>),
     /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
     /// lease of the mounts gets a new epoch, which fences and restarts the holder's command.
@@ -85,7 +85,7 @@ pub enum Change {
         restored_from: Option<RestoredFrom>,
         /// The identity to adopt, if the database has one.
         identity: Option<ClusterId>,
-        /// The file name of the mounted application, unless the database has one.
+        /// The ID of the mounted application, unless the database has one.
         mount_file: Option<u64>,
     },
 }

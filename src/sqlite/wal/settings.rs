@@ -75,7 +75,7 @@ pub struct Settings {
     /// In the default database: what the UUID is to a named database. It starts as the cluster's
     /// ID, but outlasts a restore from the archive and a recovery.
     pub identity: Option<ClusterId>,
-    /// The checksum of the file name under which a command last ran.
+    /// The ID of the application whose command last ran on a mount.
     pub mount_file: Option<u64>,
     /// Beside `identity`: the other cluster whose archive `wallaby restore` last loaded. Unlike
     /// `restored_from`, it does not let this cluster continue that archive.

@@ -6,8 +6,8 @@
 //! responds with 301 or 503, and the leader with a [`Description`] and then `Welcome`.
 //!
 //! The parameter `reclaim` announces that the mount lost its connection during a transaction. A
-//! mount with a command passes the checksum of its file name as `file`, and `rebind` makes the
-//! leader forget the recorded one.
+//! mount with a command passes the ID of its application as `file`, and `rebind` makes the leader
+//! forget the recorded one.
 //!
 //! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!
@@ -201,9 +201,9 @@ pub enum LeaderMessage {
 pub struct Description {
     /// The database's permanent identity, and the IDs of the groups that the current one continues.
     pub ids: Vec<u128>,
-    /// The checksum of the file name that the database's application uses, if it has one.
-    pub file: Option<u64>,
-    /// Always true. Only a mount of 0.5.0 reads it.
+    /// The ID of the only application that can get the lease, if there is one.
+    pub application: Option<u64>,
+    /// Always true. Only a mount of 0.5.0 reads this field and the following ones.
     pub is_finalized: bool,
     /// Whether no mount has ever run a command on the database.
     pub is_unclaimed: bool,

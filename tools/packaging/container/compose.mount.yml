@@ -3,7 +3,8 @@
 #
 #     WALLABY_HOST=node1,node2,node3 docker compose -f compose.mount.yml up
 #
-# Begin on the host that has the data. For a new installation, add --create to the first start only.
+# Begin on the host that has the data, or for a new installation with --create. Then copy its
+# data/app.db.wallaby to the other hosts.
 #
 # No container engine has run this file. The tests imitate its volumes with mount namespaces.
 

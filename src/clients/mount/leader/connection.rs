@@ -51,8 +51,8 @@ pub(crate) enum ConnectionError {
     OtherCluster,
     #[error("the node has another database of this name")]
     OtherDatabase,
-    #[error("the application uses another file name")]
-    OtherFile,
+    #[error("another application uses the database")]
+    OtherApplication,
 }
 
 impl ConnectionError {
@@ -107,8 +107,8 @@ pub(crate) enum Purpose {
     /// For pages, after the last connection was lost during a transaction.
     Reclaim,
     Control,
-    /// For `--rebind`, which needs only the description of the database.
-    Rebind,
+    /// Makes the leader forget an application that has left the database empty.
+    Adoption,
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -133,7 +133,7 @@ impl Connection {
     pub(crate) async fn open(
         node: &str,
         database: &str,
-        file: Option<u64>,
+        application: Option<u64>,
         authentication: &Authentication,
         purpose: Purpose,
     ) -> Result<Self, ConnectionError> {
@@ -145,9 +145,11 @@ impl Connection {
             Purpose::Pages => (VERSION, ""),
             Purpose::Reclaim => (VERSION, "&reclaim"),
             Purpose::Control => (CONTROL_VERSION, ""),
-            Purpose::Rebind => (VERSION, "&rebind"),
+            Purpose::Adoption => (VERSION, "&rebind"),
         };
-        let file = file.map(|file| format!("&file={file}")).unwrap_or_default();
+        let file = application
+            .map(|id| format!("&file={id}"))
+            .unwrap_or_default();
         // The path names even the default database, because the credentials or the host name could
         // otherwise select another.
         let mut head = Request::post(format!(

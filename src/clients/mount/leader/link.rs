@@ -17,10 +17,14 @@ pub(crate) struct Identity {
 
 impl Identity {
     pub(crate) fn generate(name: String) -> Result<Self, MountError> {
-        let id = getrandom::u64().map_err(|error| std::io::Error::other(error.to_string()));
-        let id = MountId(id.map_err(MountError::io("generate an ID"))?);
+        let id = MountId(random_id()?);
         Ok(Self { id, name })
     }
+}
+
+pub(crate) fn random_id() -> Result<u64, MountError> {
+    let id = getrandom::u64().map_err(|error| std::io::Error::other(error.to_string()));
+    id.map_err(MountError::io("generate an ID"))
 }
 
 enum Leader {

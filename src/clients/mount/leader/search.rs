@@ -25,8 +25,8 @@ use wallaby_wal::{ClusterId, PageSize};
 #[derive(Clone)]
 pub(crate) struct Nodes {
     database: String,
-    /// The checksum of the file name, and the command that rebinds it, if the mount has a command.
-    file: Option<(u64, String)>,
+    /// The application's ID, and the command that rebinds its path, if the mount has a command.
+    pub(crate) application: Option<(u64, String)>,
     configured: Vec<String>,
     /// The voters, according to the last leader.
     learned: Vec<String>,
@@ -64,7 +64,7 @@ impl Nodes {
     pub(crate) fn new(config: &ClusterConfig) -> Result<Self, MountError> {
         Ok(Self {
             database: DEFAULT_DATABASE.to_owned(),
-            file: None,
+            application: None,
             configured: config.nodes.clone(),
             learned: Vec::new(),
             cluster: None,
@@ -81,9 +81,8 @@ impl Nodes {
 
     /// Returns these nodes for finding the leader of the database `name`. No leader may have been
     /// found through `self` yet.
-    pub(crate) fn for_database(&self, name: &str, file: Option<(u64, String)>) -> Self {
+    pub(crate) fn for_database(&self, name: &str) -> Self {
         Self {
-            file,
             database: name.to_owned(),
             ..self.clone()
         }
@@ -156,9 +155,12 @@ impl Nodes {
         error: ConnectionError,
         age: Duration,
     ) -> Result<ConnectionError, MountError> {
-        use ConnectionError::{OtherDatabase, OtherFile, Rejected};
-        if let (OtherFile, Some((_, rebind))) = (&error, &self.file) {
-            return Err(MountError::OtherFile(rebind.clone()));
+        use ConnectionError::{OtherApplication, OtherDatabase, Rejected};
+        if let (OtherApplication, Some((_, rebind))) = (&error, &self.application) {
+            return Err(MountError::NoRecord(
+                "another application uses the database",
+                rebind.clone(),
+            ));
         }
         let is_first = self.cluster.is_none();
         let is_named = self.database != DEFAULT_DATABASE;
@@ -183,9 +185,9 @@ impl Nodes {
     }
 
     async fn connect(&self, node: &str, purpose: Purpose) -> Result<Found, ConnectionError> {
-        let file = self.file.as_ref().map(|(checksum, _)| *checksum);
+        let own = self.application.as_ref().map(|(id, _)| *id);
         let mut connection =
-            Connection::open(node, &self.database, file, &self.authentication, purpose).await?;
+            Connection::open(node, &self.database, own, &self.authentication, purpose).await?;
         let message = connection.exchange(&mut Outbox::default()).await?;
         let Some(LeaderMessage::Description(mut description)) = message else {
             return Err(ConnectionError::Unexpected);
@@ -208,8 +210,8 @@ impl Nodes {
         let page_size = PageSize::new(page_bytes).ok_or(ConnectionError::Unexpected)?;
         if !matches!(purpose, Purpose::Control) {
             tracing::info!(node, "connected to the leader");
-        } else if file.is_some() && description.file.or(file) != file {
-            return Err(ConnectionError::OtherFile);
+        } else if own.is_some() && description.application.or(own) != own {
+            return Err(ConnectionError::OtherApplication);
         }
         description.ids.push(cluster);
         let nodes = Self {

@@ -1,9 +1,12 @@
-//! The *binding* of a path to its database, so that missing data never looks like a first start.
+//! The *binding* of a path to its database and its application.
+//!
+//! A command runs only from a path whose record names both. An adoption, `--create` and `--rebind`
+//! write such a record. The leader grants the lease only to one application, which decides between
+//! two paths that were both created while the database was empty.
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::config::MountConfig;
@@ -11,18 +14,24 @@ use crate::error::MountError;
 use crate::fuse::database::MountedDatabase;
 use crate::fuse::sessions::spawn;
 use crate::leader::connection::Purpose;
+use crate::leader::link::random_id;
 use crate::leader::search::{Found, Nodes, clusters_of};
 use crate::path::local_file::{Content, LocalFile};
 use crate::path::mount_point::Layout;
-use crate::path::record::{RECORD, Record, Records, SHM, STAGED, TABLES, records_in};
-use wallaby_mount_protocol::{Description, HEARTBEAT_INTERVAL};
+use crate::path::record::{RECORD, Record, SHM, STAGED, TABLES};
+use wallaby_mount_protocol::HEARTBEAT_INTERVAL;
+
+/// The application that an adoption or `--rebind` starts. It is not random, because several hosts
+/// may take those steps before one has run the command.
+const FIRST_APPLICATION: u64 = 0;
+const NO_RECORD: &str = "this path has no record that lets it run a command";
 
 /// What was known at the path of one database when the mount started.
 pub(crate) struct Binding {
     pub(crate) name: String,
     file: LocalFile,
     is_in_directory: bool,
-    has_placeholder: bool,
+    pub(crate) has_data: bool,
     record: Option<Record>,
 }
 
@@ -34,16 +43,16 @@ impl Binding {
                 Layout::Directory(path) => path.join(format!("{name}.db")),
                 Layout::InPlace(files) => files[index].path().to_owned(),
             });
-            let has_placeholder = !is_in_directory && file.examine()? == Content::Placeholder;
+            let content = (!is_in_directory).then(|| file.examine()).transpose()?;
             let record = match Record::read(&file.sibling(RECORD)) {
-                Ok(None) if has_placeholder => Record::read(file.path()),
+                Ok(None) if content == Some(Content::Placeholder) => Record::read(file.path()),
                 Ok(None) if is_in_directory => Record::read(&file.sibling(SHM)),
                 record => record,
             };
             Ok(Self {
                 name: name.clone(),
                 is_in_directory,
-                has_placeholder,
+                has_data: content == Some(Content::Data),
                 record: record.map_err(file.failed("read the record beside"))?,
                 file,
             })
@@ -51,12 +60,8 @@ impl Binding {
         config.databases.keys().enumerate().map(read).collect()
     }
 
-    /// The nodes of this database, which are told the file name if the mount has a command.
-    pub(crate) fn nodes(&self, nodes: &Nodes, config: &MountConfig) -> Nodes {
-        let name = self.file.path().file_name().unwrap_or_default();
-        let checksum = crc32fast::hash(name.as_bytes()).into();
-        let file = (checksum, rebind_command(config));
-        nodes.for_database(&self.name, config.command.is_some().then_some(file))
+    fn application(&self) -> Option<u64> {
+        self.record.as_ref()?.application
     }
 
     /// Returns the new record, if `found` is this path's database or has taken its place.
@@ -65,14 +70,24 @@ impl Binding {
         found: &Found,
         config: &MountConfig,
     ) -> Result<Record, MountError> {
-        let new = self.record_of(found);
+        let adopted = self.has_data.then_some(FIRST_APPLICATION);
+        let application = match (self.application().or(adopted), &config.command) {
+            (None, Some(command)) if command.may_create => Some(random_id()?),
+            (None, Some(_)) if self.record.is_none() => return Err(no_record(NO_RECORD, config)),
+            (application, _) => application,
+        };
+        let new = self.record_of(found, application);
         let Some(old) = &self.record else {
             return Ok(new);
         };
         if old.ids.is_disjoint(&new.ids) {
-            return Err(mismatch(old, self.file.path(), config));
+            return Err(MountError::OtherDatabase {
+                path: self.file.path().to_owned(),
+                recorded: old.database.clone(),
+                rebind: rebind_command(config),
+            });
         }
-        match rival(old, &new, &found.description, &config.cluster.nodes).await? {
+        match rival(old, &new, &config.cluster.nodes).await? {
             None => Ok(new),
             Some(recorded) => Err(MountError::OtherCopy {
                 path: self.file.path().to_owned(),
@@ -84,9 +99,10 @@ impl Binding {
     }
 
     /// The record that would bind this path to `found`.
-    fn record_of(&self, found: &Found) -> Record {
+    fn record_of(&self, found: &Found, application: Option<u64>) -> Record {
         Record {
             database: self.name.clone(),
+            application,
             ids: found.description.ids.iter().copied().collect(),
             group: Some(found.cluster.0),
             cluster: found.connection.cluster.clone(),
@@ -95,27 +111,23 @@ impl Binding {
         }
     }
 
-    /// Fails if the database is empty although it should not be, or if nothing says that its tables
-    /// are those of the command. The local file may be about to fill it, if that `has_data`.
+    /// Fails if the database has lost its tables, or if the command may not run on it. The local
+    /// file may be about to fill it, if that `has_data`.
     pub(crate) fn check_tables(
         &self,
         database: &MountedDatabase,
-        found: &Description,
         has_data: bool,
         config: &MountConfig,
     ) -> Result<(), MountError> {
-        let path = self.file.path().to_owned();
-        // A placeholder without a record stands for data in some database.
-        let needs_data = config.command.is_some() || self.has_placeholder && self.record.is_none();
-        let expects_data = needs_data && !has_data && !config.may_create;
         let has_tables = database.files.vitals.has_tables();
-        let error = match &self.record {
-            None if has_tables && expects_data && found.is_unclaimed && !self.has_placeholder => {
-                MountError::Unclaimed(path)
+        let had_tables = self.record.as_ref().is_some_and(|old| old.had_tables);
+        let is_new = self.application().is_none() && !has_data;
+        let error = match config.command.as_ref().filter(|_| is_new) {
+            _ if had_tables && !has_tables => {
+                MountError::Emptied(self.file.path().to_owned(), rebind_command(config))
             }
-            _ if has_tables => return Ok(()),
-            Some(record) if record.had_tables => MountError::Emptied(path, rebind_command(config)),
-            _ if expects_data => MountError::Empty(path),
+            Some(command) if !command.may_create => no_record(NO_RECORD, config),
+            Some(_) if has_tables => no_record("--create needs a database without tables", config),
             _ => return Ok(()),
         };
         Err(error.of_database(&self.name))
@@ -137,9 +149,11 @@ impl Binding {
         let files = Arc::clone(&database.files);
         let had_tables = self.record.as_ref().is_some_and(|old| old.had_tables);
         record.had_tables = had_tables || has_loaded || files.vitals.has_tables();
-        let is_saved = self.record.as_ref() == Some(&record) && self.file.sibling(RECORD).exists();
-        if record.had_tables && is_saved {
-            return self.mirror(&record.encode());
+        // A container without a volume has its record bind-mounted, and cannot replace it.
+        let path = self.file.sibling(RECORD);
+        let is_saved = fs::read_to_string(&path).is_ok_and(|text| text == record.encode());
+        if record.had_tables && is_saved || wallaby_platform::mounted_type(&path).is_some() {
+            return Ok(());
         }
         // The file stays open, because a mounted directory covers it.
         let mut file = self.write(&record)?;
@@ -156,10 +170,9 @@ impl Binding {
     }
 
     fn write(&self, record: &Record) -> Result<File, MountError> {
-        let text = record.encode();
         let [path, staged, obsolete] = [RECORD, STAGED, SHM].map(|it| self.file.sibling(it));
         let write = || {
-            let record = self.file.stage(&staged, &text)?;
+            let record = self.file.stage(&staged, &record.encode())?;
             fs::rename(staged, path)?;
             if self.is_in_directory && obsolete.exists() {
                 fs::remove_file(obsolete)?;
@@ -167,17 +180,7 @@ impl Binding {
             File::open(self.file.directory())?.sync_all()?;
             Ok(record)
         };
-        let record = write().map_err(self.file.failed("record the database's identity beside"))?;
-        self.mirror(&text).map(|()| record)
-    }
-
-    /// Repeats the record in the placeholder.
-    fn mirror(&self, record: &str) -> Result<(), MountError> {
-        if self.is_in_directory || self.file.examine()? != Content::Placeholder {
-            return Ok(());
-        }
-        let written = self.file.annotate(record);
-        written.map_err(self.file.failed("record the database's identity in"))
+        write().map_err(self.file.failed("record the database's identity beside"))
     }
 }
 
@@ -186,34 +189,14 @@ pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
     let layout = Layout::acquire(config)?;
     let nodes = Nodes::new(&config.cluster)?;
     for binding in Binding::read_all(&layout, config)? {
-        let search = binding.nodes(&nodes, config).find_leader(Purpose::Rebind);
-        let found = search.await?;
-        binding.write(&binding.record_of(&found))?;
+        let search = nodes.for_database(&binding.name);
+        let found = search.find_leader(Purpose::Pages).await?;
+        let known = found.description.application.or(binding.application());
+        binding.write(&binding.record_of(&found, known.or(Some(FIRST_APPLICATION))))?;
         let path = binding.file.path().display();
         tracing::info!("{path} now belongs to the database {:?}", binding.name);
     }
-    for path in unlisted(&layout, config)?.keys() {
-        fs::remove_file(path).map_err(MountError::io(format!("remove {}", path.display())))?;
-    }
     Ok(())
-}
-
-/// Fails if a directory belongs to a database that the mount would leave out.
-pub(crate) fn check_directory(layout: &Layout, config: &MountConfig) -> Result<(), MountError> {
-    let other = unlisted(layout, config)?.into_values().next();
-    other.map_or(Ok(()), |record| {
-        Err(mismatch(&record, layout.path(), config))
-    })
-}
-
-fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError> {
-    let Layout::Directory(path) = layout else {
-        return Ok(Records::new());
-    };
-    let unreadable = MountError::io(format!("read {}", path.display()));
-    let mut records = records_in(path).map_err(unreadable)?;
-    records.retain(|_, record| !config.databases.contains_key(&record.database));
-    Ok(records)
 }
 
 /// Returns a node of `old`, if the database of `new` has not replaced the one there.
@@ -221,7 +204,6 @@ fn unlisted(layout: &Layout, config: &MountConfig) -> Result<Records, MountError
 async fn rival<'a>(
     old: &'a Record,
     new: &Record,
-    found: &Description,
     hosts: &[String],
 ) -> Result<Option<&'a String>, MountError> {
     // The group that a database was restored from lacks what the path has written since.
@@ -236,8 +218,7 @@ async fn rival<'a>(
     }
     let replies = clusters_of(&old.nodes).await?;
     if replies.is_empty() {
-        // A second attempt at a restore is a sibling too, but has had no application yet.
-        if found.has_run_command && new.is_sibling_of(old) {
+        if new.is_sibling_of(old) {
             return Ok(old.nodes.first());
         }
         // A silent cluster that is still in `--host` may only be down.
@@ -247,16 +228,12 @@ async fn rival<'a>(
     Ok(other.map(|(node, _)| node))
 }
 
-fn mismatch(record: &Record, path: &Path, config: &MountConfig) -> MountError {
-    MountError::OtherDatabase {
-        path: path.to_owned(),
-        recorded: record.database.clone(),
-        rebind: rebind_command(config),
-    }
+fn no_record(cause: &'static str, config: &MountConfig) -> MountError {
+    MountError::NoRecord(cause, rebind_command(config))
 }
 
 /// The command line that rebinds this mount's paths. It lacks only the credentials.
-fn rebind_command(config: &MountConfig) -> String {
+pub(crate) fn rebind_command(config: &MountConfig) -> String {
     rebind_command_at(&config.cluster.nodes.join(","), config)
 }
 

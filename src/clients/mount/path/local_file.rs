@@ -158,19 +158,6 @@ impl LocalFile {
         })
     }
 
-    /// Replaces what follows the first line of the placeholder. A rename would fail if the file is
-    /// bind-mounted.
-    pub(crate) fn annotate(&self, note: &str) -> io::Result<()> {
-        let text = [PLACEHOLDER, note].concat().into_bytes();
-        if fs::read(&self.0)? == text {
-            return Ok(());
-        }
-        let mut file = File::options().write(true).open(&self.0)?;
-        file.write_all(&text)?;
-        file.set_len(text.len() as u64)?;
-        file.sync_all()
-    }
-
     /// Writes a file that is about to be renamed.
     pub(crate) fn stage(&self, path: &Path, text: &str) -> io::Result<File> {
         fs::create_dir_all(self.directory())?;

@@ -156,9 +156,9 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 fn has_files(path: &Path, config: &MountConfig) -> io::Result<bool> {
     let beside =
         |name| ["-wal", "-shm", record::STAGED].map(|end| path.join(format!("{name}.db{end}")));
-    let mut ignored = Vec::from_iter(config.databases.keys().flat_map(beside));
-    ignored.extend(record::records_in(path)?.into_keys());
-    Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| ignored.contains(&entry.path()))))
+    let ignored = Vec::from_iter(config.databases.keys().flat_map(beside));
+    let is_ignored = |path: PathBuf| ignored.contains(&path) || record::is_record_path(&path);
+    Ok(!fs::read_dir(path)?.all(|entry| entry.is_ok_and(|entry| is_ignored(entry.path()))))
 }
 
 fn is_mount_point(path: &Path) -> bool {

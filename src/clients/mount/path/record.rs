@@ -1,23 +1,25 @@
-//! The file that says which database a path belongs to.
+//! The file that says which database and which application a path belongs to.
 //!
 //! The *record* `FILE.wallaby` has the lines `database NAME`, `id HEX` for each ID by which the
 //! database was last known, and `tables` once it has had any. One ID in common identifies the
 //! database or a copy of it. The lines `group HEX`, `cluster SHORT_ID` and `node URL` say where it
-//! was last mounted from.
+//! was last mounted from, and `application HEX` lets the path run a command.
 //!
-//! The placeholder only repeats the record, because applications move it away. A mount of 0.5.0
-//! that connects during the first moment of a cluster stores the record of a directory in the
-//! covered `-shm` file instead. All functions block.
+//! A record of 0.5.0 lacks that line, because the checksum of the file name was the application's
+//! ID. It may also be in the placeholder, or in the covered `-shm` file of a directory. All
+//! functions block.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-#[derive(Clone, Eq, PartialEq)]
+#[derive(Clone)]
 pub(crate) struct Record {
     pub(crate) database: String,
+    /// `None` if only a mount without a command has used the path.
+    pub(crate) application: Option<u64>,
     pub(crate) ids: BTreeSet<u128>,
     pub(crate) group: Option<u128>,
     pub(crate) cluster: Option<String>,
@@ -35,9 +37,13 @@ impl Record {
         let values =
             |key: &'static str| text.lines().filter_map(move |line| line.strip_prefix(key));
         let ids = |key| values(key).filter_map(|id| u128::from_str_radix(id, 16).ok());
-        let is_record = text.contains(HEADER) || has_suffix(path, RECORD);
+        let is_record = text.contains(HEADER) || is_record_path(path);
         Ok(is_record.then(|| Self {
             database: values("database ").collect(),
+            application: match values("application ").next() {
+                Some(id) => u64::from_str_radix(id, 16).ok(),
+                None => Some(name_checksum(path)),
+            },
             ids: ids("id ").collect(),
             group: ids("group ").next(),
             cluster: values("cluster ").next().map(str::to_owned),
@@ -55,6 +61,11 @@ impl Record {
 
     pub(crate) fn encode(&self) -> String {
         let mut lines = vec![HEADER.to_owned(), format!("database {}", self.database)];
+        let application = self.application.map(|id| format!("{id:016x}"));
+        lines.push(format!(
+            "application {}",
+            application.as_deref().unwrap_or("none")
+        ));
         lines.extend(self.ids.iter().map(|id| format!("id {id:032x}")));
         lines.extend(self.group.map(|id| format!("group {id:032x}")));
         lines.extend(self.cluster.iter().map(|id| format!("cluster {id}")));
@@ -64,21 +75,16 @@ impl Record {
     }
 }
 
-pub(crate) type Records = BTreeMap<PathBuf, Record>;
-
-pub(crate) fn records_in(directory: &Path) -> io::Result<Records> {
-    let mut records = Records::new();
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        if has_suffix(&path, RECORD) || has_suffix(&path, SHM) {
-            records.extend(Record::read(&path)?.map(|record| (path, record)));
-        }
-    }
-    Ok(records)
+fn name_checksum(path: &Path) -> u64 {
+    let name = path.file_name().unwrap_or_default().as_bytes();
+    let stem = [RECORD, SHM]
+        .iter()
+        .find_map(|end| name.strip_suffix(end.as_bytes()));
+    crc32fast::hash(stem.unwrap_or(name)).into()
 }
 
-fn has_suffix(path: &Path, suffix: &str) -> bool {
-    path.as_os_str().as_bytes().ends_with(suffix.as_bytes())
+pub(crate) fn is_record_path(path: &Path) -> bool {
+    path.as_os_str().as_bytes().ends_with(RECORD.as_bytes())
 }
 
 const HEADER: &str = "# The database of `wallaby mount` at this path. Change it with --rebind.";

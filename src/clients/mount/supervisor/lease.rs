@@ -275,7 +275,7 @@ pub fn move_lease(
     database: &str,
     successor: Option<String>,
 ) -> Result<String, MountError> {
-    let nodes = Nodes::new(cluster)?.for_database(database, None);
+    let nodes = Nodes::new(cluster)?.for_database(database);
     let identity = Identity::generate("wallaby lease move".to_owned())?;
     let not_moved = |cause| MountError::NotMoved {
         database: database.to_owned(),

@@ -215,7 +215,7 @@ impl<'a> Admin<'a> {
         })
     }
 
-    /// Gives the database the identity and the application's file name of the archived state that
+    /// Gives the database the identity and the application's ID of the archived state that
     /// was loaded into it. A named one keeps its identity.
     ///
     /// # Errors

@@ -103,7 +103,7 @@ pub struct ArchivedIdentity {
     pub identity: Option<u128>,
     /// The ID of the cluster that wrote the archive.
     pub origin: Option<u128>,
-    /// The checksum of the file name of the mounted application.
+    /// The ID of the mounted application.
     pub mount_file: Option<u64>,
 }
 

@@ -109,8 +109,8 @@ fn holder(
     Some(Problem::critical(
         cause,
         "Start wallaby mount PATH -- COMMAND on a host, or read the log of a mount that waits. If \
-         the application is retired, release the lease: run its mount once with its usual flags, \
-         --create and the command `true`.",
+         the application is retired, release the lease: run its mount once with its usual path \
+         and flags, and the command `true`.",
     ))
 }
 

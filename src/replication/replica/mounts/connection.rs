@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
-use super::{ANY_FILE, MountRequest, Mounts, follow, lease, write};
+use super::{ANY_APPLICATION, MountRequest, Mounts, follow, lease, write};
 use crate::mount_registry::ConnectedMount;
 use crate::settings_leader::WRITE_TIMEOUT;
 use wallaby_consensus::cluster::recover_cluster::recovered_from;
@@ -53,9 +53,10 @@ impl Mounts {
         if !self.confirm(leader).await {
             return Err(LeaderError::NotLeader);
         }
-        let lease = self.settings.get().mount_lease;
-        if request.rebinds && may_write && self.mount_registry.holder_file(lease).is_none() {
-            let change = Change::MountFile(self.settings.get().mount_file.and(Some(ANY_FILE)));
+        let settings = self.settings.get();
+        let holder = self.mount_registry.holder_application(settings.mount_lease);
+        if request.rebinds && may_write && settings.mount_file.is_some() && holder.is_none() {
+            let change = Change::MountFile(Some(ANY_APPLICATION));
             self.settings_leader.commit(change, WRITE_TIMEOUT).await?;
         }
         let (output, mut frames) = Output::new();
@@ -82,7 +83,7 @@ impl Mounts {
         let ids = [settings.identity, restored, settings.loaded_from, recovered];
         Description {
             ids: ids.iter().flatten().map(|id| id.0).chain(uuid).collect(),
-            file: self.application_file(),
+            application: self.application(),
             is_finalized: true,
             is_unclaimed: settings.mount_file.is_none(),
             has_run_command: settings.mount_lease.epoch > 0,
@@ -124,7 +125,7 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         (&request.client, request.is_control),
         mounts.last_commit(),
     );
-    mount.file = request.file;
+    mount.application = request.application;
     let link = Link {
         mounts: &mounts,
         leader,
@@ -132,7 +133,7 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         id,
         name: mount.name.clone(),
         is_control: request.is_control,
-        file: request.file,
+        application: request.application,
         client: request.client,
         registration: mounts.mount_registry.register(mount),
         output,

@@ -123,17 +123,22 @@ async fn renew(link: &Link<'_>, sent: Duration) -> Result<Option<LeaderMessage>,
     if !link.check_may_write()? {
         return not_leased(Rejection::NotPermitted.to_string());
     }
-    let files = link.file.zip(mounts.application_file());
-    if files.is_some_and(|(own, expected)| own != expected) {
+    let applications = link.application.zip(mounts.application());
+    if applications.is_some_and(|(own, expected)| own != expected) {
         // The mount learns the reason when it connects again, and exits.
-        return Err(Disconnect::OtherFile);
+        return Err(Disconnect::OtherApplication);
     }
     let is_holder = mounts.settings.get().mount_lease.holder == Some(link.id.0);
     if is_holder && mounts.tenure.lock().await.is_offered() {
         return not_leased("this mount has just offered it to the others".to_owned());
     }
     // A disconnect must not unlock the lease while a change of it may still commit.
-    let acquiring = acquire(Arc::clone(mounts), link.id, link.name.clone(), link.file);
+    let acquiring = acquire(
+        Arc::clone(mounts),
+        link.id,
+        link.name.clone(),
+        link.application,
+    );
     let acquired = mounts.tasks.run("acquire the lease", acquiring);
     let lease = match acquired.await.map_err(|_| Disconnect::Stopped)? {
         Err(LeaderError::Rejected(error)) => {
@@ -165,7 +170,7 @@ async fn acquire(
     mounts: Arc<Mounts>,
     mount: MountId,
     name: String,
-    file: Option<u64>,
+    application: Option<u64>,
 ) -> Result<MountLease, LeaderError> {
     let mut tenure = mounts.tenure.lock().await;
     let lease = mounts.settings.get().mount_lease;
@@ -173,8 +178,9 @@ async fn acquire(
         if lease.holder.is_some() && !tenure.has_ended_for(&name, &mounts) {
             return Ok(lease);
         }
-        // The name outlasts the holder, or another application could take over during a restart.
-        let _proposal = file.map(|_| mounts.settings.propose(Change::MountFile(file)));
+        // The ID outlasts the holder, or another application could take over during a restart.
+        let _proposal =
+            application.map(|_| mounts.settings.propose(Change::MountFile(application)));
         pass_on(&mounts, lease, Some(mount.0)).await?;
     }
     *tenure = Tenure::renewed();

@@ -25,8 +25,8 @@ pub(super) struct Link<'a> {
     pub(super) id: MountId,
     pub(super) name: String,
     pub(super) is_control: bool,
-    /// The checksum of the mount's file name, if it has a command.
-    pub(super) file: Option<u64>,
+    /// The ID of the mount's application, if it has a command.
+    pub(super) application: Option<u64>,
     pub(super) client: Client,
     pub(super) registration: MountRegistration<'a>,
     pub(super) output: Output,
@@ -59,8 +59,8 @@ pub(super) enum Disconnect {
     Silent,
     #[error("the mount has connected again")]
     Replaced,
-    #[error("the application uses another file name")]
-    OtherFile,
+    #[error("another application uses the database")]
+    OtherApplication,
     #[error("this node is closing the connection")]
     Stopped,
     #[error("the mount sent an unexpected message")]

@@ -41,7 +41,7 @@ pub(crate) async fn handle(
         is_control,
         reclaims: parameters.flag("reclaim"),
         rebinds: parameters.flag("rebind"),
-        file: parameters.text("file").and_then(|file| file.parse().ok()),
+        application: parameters.text("file").and_then(|id| id.parse().ok()),
         uuid: server.record.as_ref().map(|record| record.uuid.into()),
         input: input.scan((), |(), bytes| ready(bytes.ok())).boxed(),
         stop: Box::pin(async move {

@@ -53,21 +53,21 @@ pub(super) struct Application {
 impl Application {
     /// Returns `None` if this process cannot mount what the faults need.
     pub(super) fn start(addresses: &[String]) -> Option<Self> {
+        Mount::is_available().then_some(())?;
         let hosts = [(); 2].map(|()| {
-            let mut host = Mount::prepare(addresses, &["-create"], &[]);
+            let mut host = Mount::prepare(addresses, &[], &["program"]);
             let program = host.dir().join("program");
             std::fs::write(&program, PROGRAM).expect("failed to write the program");
             // The program may open this file just after its bind mount has been removed, and would
             // commit to an empty one.
             let covered = host.dir().join("single.db");
             std::fs::write(covered, "not a database").expect("failed to write the mount point");
-            host.command_line
-                .extend(["--".to_owned(), program.display().to_string()]);
+            host.command_line.pop();
+            host.command_line.push(program.display().to_string());
             host
         });
         let caches = Disks::mount_on(hosts.iter().map(Mount::cache));
-        let mut application =
-            (Mount::is_available() && caches.exist()).then_some(Self { caches, hosts })?;
+        let mut application = caches.exist().then_some(Self { caches, hosts })?;
         application.end_faults();
         Some(application)
     }

@@ -1,4 +1,4 @@
-//! A path stays with its database, and missing data never looks like a first start.
+//! A command runs only from a path that has the record of its database and its application.
 
 use std::fs;
 
@@ -9,11 +9,16 @@ use wal_tests::mount::{Mount, wait};
 use wal_tests::{process, scratch};
 
 use super::adoption::assert_refused;
-use super::fixture::{COUNTER, Fixture, INCREMENT, SCHEMA, shell, shell_at};
+use super::fixture::{
+    COUNTER, Fixture, INCREMENT, SCHEMA, assert_contains, is_root, shell, shell_at,
+};
 use crate::health::set_flag;
 
 const OTHER: &str = "belongs to a database";
-const EMPTY: &str = "pass --create";
+const NO_RECORD: &str = "this path has no record";
+const OTHER_APPLICATION: &str = "another application uses the database";
+/// A path and a command that increments its counter.
+const APPLICATION: &str = "MNT/a.db -- sqlite3 MNT/a.db UPDATE\tcounter\tSET\tn=n+1";
 
 /// Asserts that the mount does not start, and runs the command that it has printed.
 #[track_caller]
@@ -42,6 +47,20 @@ fn assert_runs(mount: &mut Mount) {
     assert!(mount.wait_end().success());
 }
 
+/// Like [`with`], for a command that runs `script` in the mount's directory.
+fn with_script<'a>(mount: &'a mut Mount, arguments: &str, script: &str) -> &'a mut Mount {
+    let script = format!("cd '{}'; {script}", mount.point().display());
+    with(mount, &format!("{arguments} -- sh -ec"))
+        .command_line
+        .push(script);
+    mount
+}
+
+fn copy_record(from: &Mount, to: &Mount, name: &str) {
+    fs::create_dir_all(to.point()).unwrap();
+    fs::copy(from.point().join("a.db.wallaby"), to.point().join(name)).unwrap();
+}
+
 #[track_caller]
 fn increment(mount: &mut Mount, names: &[&str]) {
     mount.spawn();
@@ -58,14 +77,16 @@ fn path_rejects_another_database_until_it_is_rebound() {
         return;
     };
     let address = fixture.cluster.address(0);
-    for (name, path) in [("a", "MNT/a.db"), ("b", "MNT")] {
+    for (name, path, advice) in [
+        ("a", "MNT/a.db", "Mount it with --database a,"),
+        ("b", "MNT", NO_RECORD),
+    ] {
         let mount = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
         let own = format!("-database {name} {path}");
         create(address, name);
         execute(address, name, SCHEMA);
         increment(with(mount, &own), &[name]);
-        let advice = format!("Mount it with --database {name},");
-        assert_refused(with(mount, &format!("{path} -- true")), &advice);
+        assert_refused(with(mount, &format!("{path} -- true")), advice);
         delete(address, name);
         create(address, name);
         assert_refused(with(mount, &format!("-create {own} -- true")), OTHER);
@@ -73,7 +94,7 @@ fn path_rejects_another_database_until_it_is_rebound() {
         refuse_and_rebind(with(mount, &own), OTHER);
         increment(mount, &[name]);
         assert_eq!(query(address, name, COUNTER), json!([[1]]));
-        refuse_and_rebind(with(mount, &format!("{path} -- true")), OTHER);
+        refuse_and_rebind(with(mount, &format!("{path} -- true")), advice);
         assert_runs(mount);
     }
     assert_eq!(fixture.counter(), 0);
@@ -87,8 +108,8 @@ fn empty_database_needs_create_and_an_emptied_one_needs_more() {
     let address = &fixture.cluster.address(0).to_owned();
     create(address, "a");
     let mount = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
-    assert_refused(with(mount, "-database a,default MNT -- true"), EMPTY);
-    assert_refused(with(mount, "-database a MNT/a.db -- true"), EMPTY);
+    assert_refused(with(mount, "-database a,default MNT -- true"), NO_RECORD);
+    assert_refused(with(mount, "-database a MNT/a.db -- true"), NO_RECORD);
     with(mount, "-create -database a MNT/a.db -- sleep 600").spawn();
     mount.wait_log("started the command");
     assert_eq!(shell(mount).run(SCHEMA), "");
@@ -104,65 +125,162 @@ fn empty_database_needs_create_and_an_emptied_one_needs_more() {
     mount.stop();
     assert_eq!(mount.log_text().matches("started the command").count(), 1);
     refuse_and_rebind(mount, "is now empty");
-    assert_runs(with(mount, "-create -database a MNT/a.db -- true"));
-
-    mount.run_script("rm mnt/a.db.wallaby").unwrap();
-    assert_refused(with(mount, "MNT/a.db"), OTHER);
-    // Without the copy of the record too, the placeholder only says that there was data.
-    mount.run_script("sed -i 1q mnt/a.db").unwrap();
-    assert_refused(with(mount, "-database a MNT/a.db"), EMPTY);
-    execute(address, "a", SCHEMA);
-    increment(mount, &["a"]);
-    assert_refused(with(mount, "MNT/a.db"), OTHER);
-    assert_eq!(query(address, "a", COUNTER), json!([[1]]));
-    mount
-        .run_script("rm mnt/a.db.wallaby; sed -i 1q mnt/a.db")
-        .unwrap();
-    assert_runs(with(mount, "MNT/a.db -- true"));
+    assert_runs(with(mount, "-database a MNT/a.db -- true"));
 }
 
 #[test]
-fn new_path_starts_its_command_only_on_the_database_of_that_application() {
+fn only_a_path_with_the_record_becomes_a_standby() {
     let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
     let hosts = fixture.cluster.addresses();
     create(&hosts[0], "a");
-    let [first, standby] = &mut [(); 2].map(|()| Mount::prepare(&hosts, &[], &[]));
-    let command = "MNT/a.db -- sqlite3 MNT/a.db UPDATE\tcounter\tSET\tn=n+1";
+    let [first, other, copied, rebound] = &mut [(); 4].map(|()| Mount::prepare(&hosts, &[], &[]));
+    let own = &format!("-database a {APPLICATION}");
     first
         .run_script(&format!("mkdir mnt; sqlite3 mnt/a.db '{SCHEMA}'"))
         .unwrap();
-    assert_runs(with(first, &format!("-database a {command}")));
-    for wrong in [
-        command,
-        &format!("-database default {command}"),
-        "MNT -- true",
-    ] {
-        assert_refused(with(standby, wrong), "another application's");
-    }
-    assert_runs(with(standby, &format!("-database a {command}")));
-    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[2]]));
+    with(first, "-database a MNT/a.db -- sleep 600").spawn();
+    first.wait_log("started the command");
+    // A second application and a fresh staging container, whether or not the first one runs.
+    let refuse_others = |other: &mut Mount| {
+        assert_refused(with(other, &format!("-create {own}")), OTHER_APPLICATION);
+        assert_refused(with(other, own), NO_RECORD);
+    };
+    refuse_others(other);
+    first.stop();
+    refuse_others(other);
+    // No command has run on the default database, but it has tables.
+    assert_refused(
+        with(other, &format!("-create {APPLICATION}")),
+        "without tables",
+    );
+    // A mount without a command does not earn the right to run one.
+    increment(with(other, "-create -database a MNT/a.db"), &["a"]);
+    refuse_others(other);
+
+    copy_record(first, copied, "renamed.db.wallaby");
+    assert_runs(with(copied, &own.replace("a.db", "renamed.db")));
+    refuse_and_rebind(with(rebound, own), NO_RECORD);
+    assert_runs(rebound);
+    assert_runs(with(first, own));
+    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[4]]));
     assert_eq!(fixture.counter(), 0);
 }
 
 #[test]
-fn standby_with_another_file_name_is_rejected() {
+fn empty_database_goes_to_the_one_application_that_fills_it() {
     let Some(mut fixture) = Fixture::start(1, &[]) else {
         return;
     };
-    let prepare = |()| Mount::prepare(&fixture.cluster.addresses(), &[], &["sleep", "600"]);
-    let [holder, other] = &mut [(); 2].map(prepare);
-    holder.spawn();
-    holder.wait_log("started the command");
-    // The remedy must not displace an application that runs.
-    refuse_and_rebind(with(other, "MNT/other.db -- true"), "another file name");
-    assert_eq!(shell(holder).run(INCREMENT), "");
-    holder.stop();
-    refuse_and_rebind(other, "another file name");
-    assert_runs(other);
-    assert_refused(holder, "another file name");
-    assert_eq!(fixture.counter(), 1);
+    let hosts = fixture.cluster.addresses();
+    create(&hosts[0], "a");
+    let [early, first, second] = &mut [(); 3].map(|()| Mount::prepare(&hosts, &[], &[]));
+    let new = "-create -database a MNT/a.db";
+    assert_runs(with_script(early, new, "true"));
+    // Both find the database empty, and without a command.
+    let script = format!("until [ -e ../go ]; do sleep 0.1; done; sqlite3 a.db '{SCHEMA}'");
+    fixture.cluster.pause(0);
+    with_script(first, new, &script).spawn();
+    with_script(second, new, &script).spawn();
+    fixture.cluster.resume(0);
+    wait("a mount to exit", || {
+        first.has_ended() || second.has_ended()
+    });
+    let (winner, loser) = if first.has_ended() {
+        (second, first)
+    } else {
+        (first, second)
+    };
+    assert_eq!(loser.wait_end().code(), Some(1));
+    assert_contains(&loser.log_text(), OTHER_APPLICATION);
+    loser
+        .run_script("rm -rf mnt; mkdir mnt; sqlite3 mnt/a.db 'CREATE TABLE local(x)'")
+        .unwrap();
+    assert_refused(loser, OTHER_APPLICATION);
+    winner.run_script("touch go").unwrap();
+    assert!(winner.wait_end().success());
+    assert_refused(early, OTHER_APPLICATION);
+    assert_runs(with(winner, &format!("-database a {APPLICATION}")));
+    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[1]]));
+
+    // An application that has left its database empty is no obstacle to an adoption.
+    create(&hosts[0], "b");
+    early.run_script("rm -r mnt").unwrap();
+    assert_runs(with(early, "-create -database b MNT/a.db -- true"));
+    assert_runs(with(loser, "-database b MNT/a.db -- true"));
+    assert_eq!(
+        query(&hosts[0], "b", "SELECT count(*) FROM local"),
+        json!([[0]])
+    );
+    assert_refused(early, OTHER_APPLICATION);
+}
+
+#[test]
+fn killed_create_can_be_repeated() {
+    let Some(fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let hosts = fixture.cluster.addresses();
+    create(&hosts[0], "a");
+    let mount = &mut Mount::prepare(&hosts, &[], &[]);
+    let new = "-create -database a MNT/a.db";
+    // This leaves what a kill between the placeholder and the record does.
+    assert_runs(with_script(mount, new, "rm a.db.wallaby"));
+    with_script(mount, new, "echo serving; exec sleep 600").spawn();
+    mount.wait_log("serving");
+    mount.kill();
+    let script = format!("sqlite3 a.db '{SCHEMA}'");
+    assert_runs(with_script(mount, "-database a MNT/a.db", &script));
+    assert_runs(with(mount, &format!("-create -database a {APPLICATION}")));
+    assert_eq!(query(&hosts[0], "a", COUNTER), json!([[1]]));
+}
+
+#[test]
+fn container_without_a_volume_runs_with_a_read_only_record() {
+    let Some(mut fixture) = is_root().then(|| Fixture::start(1, &[])).flatten() else {
+        return;
+    };
+    let source = Mount::prepare(&fixture.cluster.addresses(), &[], &["true"]);
+    let record = source.point().join("default.db.wallaby");
+    let volume = format!(
+        "mkdir mnt; touch mnt/a.db.wallaby; mount --bind -o ro '{}' mnt/a.db.wallaby",
+        record.display()
+    );
+    // The second container gets a record that is out of date.
+    for counter in 1..=2 {
+        let container = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
+        container.run_script(&volume).unwrap();
+        assert_runs(with(container, APPLICATION));
+        assert_eq!(fixture.counter(), counter);
+        recover_at_new_address(&mut fixture.cluster);
+        fixture.cluster.wait_leader();
+    }
+}
+
+#[test]
+fn path_of_version_0_5_keeps_its_application() {
+    let Some(mut fixture) = Fixture::start(1, &[]) else {
+        return;
+    };
+    let hosts = fixture.cluster.addresses();
+    let [holder, standby, new] = &mut [(); 3].map(|()| Mount::prepare(&hosts, &[], &[]));
+    for mount in [&mut *holder, standby] {
+        with(mount, "MNT/a.db").spawn();
+        mount.wait_log("mounted");
+        mount.stop();
+        let downgrade = "sed -i /^application/d mnt/a.db.wallaby; cat mnt/*.wallaby >> mnt/a.db";
+        mount.run_script(downgrade).unwrap();
+    }
+    assert_runs(with(holder, &format!("-create {APPLICATION}")));
+    // The leader knows an application of 0.5.0 by the CRC-32 of "a.db".
+    let is_same = "grep -x 'application 0000000032208a47' mnt/a.db.wallaby";
+    holder.run_script(is_same).unwrap();
+    standby.run_script("rm mnt/a.db.wallaby").unwrap();
+    assert_runs(with(standby, APPLICATION));
+    refuse_and_rebind(with(new, APPLICATION), NO_RECORD);
+    assert_runs(new);
+    assert_eq!(fixture.counter(), 3);
 }
 
 fn wait_counter(archive: &str, name: &str, counter: &str) {
@@ -187,6 +305,18 @@ fn lose_cluster(fixture: &mut Fixture, archive: &str, counter: &str) {
     fixture.cluster.stop(0);
     fs::remove_dir_all(fixture.cluster.data_dir(0)).unwrap();
     fixture.cluster.start_all(&Formation::Join);
+}
+
+fn init(flags: &[&str], source: &[&str]) -> ProcessCluster {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Init, flags);
+    cluster.start_node(0);
+    let started = process::run(&[&["init", "-host", cluster.address(0)], source].concat());
+    assert!(started.status.success(), "{started:?}");
+    cluster
+}
+
+fn copy_of(archive: &str) -> ProcessCluster {
+    init(&[], &["-copy", archive])
 }
 
 fn recover_at_new_address(cluster: &mut ProcessCluster) {
@@ -249,11 +379,9 @@ fn identity_outlasts_restores_and_recoveries() {
     assert!(restored.status.success(), "{restored:?}");
     let cluster = &mut fixture.cluster;
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);
-    // After a rebind the database is still claimed, so a new path needs no --create.
-    let [renamed, standby] = &mut [(); 2].map(|()| Mount::prepare(&hosts, &[], &[]));
-    refuse_and_rebind(with(renamed, "MNT/other.db -- true"), "another file name");
+    refuse_and_rebind(with(application, "MNT/other.db -- true"), NO_RECORD);
     cluster.wait_problem(0, "mount_lease", &["since the restore"]);
-    assert_runs(with(standby, "MNT/other.db -- true"));
+    assert_runs(application);
 
     recover_at_new_address(cluster);
     cluster.address(0).clone_into(&mut idle.command_line[3]);
@@ -269,37 +397,31 @@ fn path_of_a_stopped_copy_rejects_a_production_that_was_restored_too() {
     let Some(original) = Fixture::start(1, &["-archive", first]) else {
         return;
     };
-    let restore = |flags: &[&str], archive: &str| {
-        let cluster = ProcessCluster::start(1, &Formation::Join, flags);
-        let restored = process::run(&["restore", "-host", cluster.address(0), archive]);
-        assert!(restored.status.success(), "{restored:?}");
-        cluster
-    };
+    let recover = |source: &str, to: &str| init(&["-archive", to], &["-recover", "-yes", source]);
     let point = |mount: &mut Mount, cluster: &ProcessCluster| {
         cluster.address(0).clone_into(&mut mount.command_line[3]);
-        with(
-            mount,
-            "MNT/a.db -- sqlite3 MNT/a.db UPDATE\tcounter\tSET\tn=n+1",
-        );
+        with(mount, APPLICATION);
+    };
+    let run_new = |mount: &mut Mount, cluster: &ProcessCluster| {
+        point(mount, cluster);
+        refuse_and_rebind(mount, NO_RECORD);
+        assert_runs(mount);
     };
     let run = |mount: &mut Mount, cluster: &ProcessCluster| {
         point(mount, cluster);
         assert_runs(mount);
     };
     let [holder, standby, older, newer] = &mut [(); 4].map(|()| Mount::prepare(&[], &[], &[]));
-    point(holder, &original.cluster);
-    holder.command_line.insert(6, "-create".to_owned());
-    assert_runs(holder);
+    run_new(holder, &original.cluster);
+    copy_record(holder, standby, "a.db.wallaby");
     wait_counter(first, "default", "1");
     drop(original);
-    run(older, &restore(&[], first));
-    // The first attempt at a restore is abandoned.
-    run(holder, &restore(&[], first));
-    let production = restore(&["-archive", second], first);
+    run_new(older, &copy_of(first));
+    let production = recover(first, second);
     run(holder, &production);
     run(standby, &production);
     wait_counter(second, "default", "3");
-    run(newer, &restore(&[], second));
+    run_new(newer, &copy_of(second));
     for staging in [older, newer] {
         point(staging, &production);
         assert_refused(staging, "has another copy");
@@ -307,7 +429,7 @@ fn path_of_a_stopped_copy_rejects_a_production_that_was_restored_too() {
     run(holder, &production);
     wait_counter(second, "default", "4");
     drop(production);
-    let successor = restore(&["-archive", third], second);
+    let successor = recover(second, third);
     run(holder, &successor);
     run(standby, &successor);
     wait_counter(third, "default", "6");
@@ -340,7 +462,7 @@ fn copy_is_mounted_in_place_of_its_original_only_once_that_is_gone() {
         increment(mount, &[name]);
     }
     wait_archived(archive, "1");
-    let staging = ProcessCluster::start(1, &Formation::Join, &["-auto-restore", archive]);
+    let staging = copy_of(archive);
     let copy = staging.address(0);
     let refuse_all = |mounts: &mut [(&str, Mount)], hosts: &str| {
         for (name, mount) in mounts {

@@ -111,8 +111,13 @@ fn compose_volumes_follow_the_mount_through_a_crash() {
     assert_eq!(worker.run("SELECT 'started'"), "started");
 
     let entrypoint = services["app"]["entrypoint"].as_str().unwrap();
-    let entrypoint = entrypoint.replace(" /", " ").replace(":8001", ":0 -create") + " sleep 600";
+    let entrypoint = entrypoint.replace(" /", " ").replace(":8001", ":0") + " sleep 600";
     let hosts = format!("WALLABY_HOST={}", fixture.cluster.address(0));
+    let rebind = format!(
+        "{hosts} '{}' mount --rebind mnt/app.db",
+        mount.command_line[0]
+    );
+    mount.run_script(&rebind).unwrap();
     let program = ["env".to_owned(), hosts, mount.command_line[0].clone()];
     mount.command_line = container(&mount, &services["app"]);
     mount.command_line.extend(program);
