@@ -47,6 +47,9 @@ pub struct StatusFlags {
     /// `.` is the node of --host.
     #[arg(long, value_name = "NODE")]
     pub stop: Option<String>,
+    /// A mounted application can only be started after its cluster, so `init` does not wait for it.
+    #[arg(skip)]
+    ignores_application: bool,
 }
 
 /// Prints the status of the cluster.
@@ -80,11 +83,15 @@ pub(crate) fn wait_healthy(
         wait_seconds: Some(timeout.as_secs()),
         strict: false,
         stop: None,
+        ignores_application: true,
     };
     let mut earlier = None;
     loop {
         let status = poll(cluster, &flags)?;
         let Err(error) = status.outcome(&flags) else {
+            if status.lacks_only_application() {
+                note("The status fails until a mount runs the application, so start that now.");
+            }
             return Ok(());
         };
         let progress = status.restore_progress();
@@ -251,6 +258,7 @@ impl Status {
     fn outcome(&self, flags: &StatusFlags) -> Result<(), ClientError> {
         match self.node_to_stop(flags) {
             Some(node) => self.check_stop(node)?,
+            None if flags.ignores_application && self.lacks_only_application() => {}
             None => self.check_promises()?,
         }
         if flags.strict {
@@ -266,6 +274,18 @@ impl Status {
             HealthStatus::Pending => Err(ClientError::HealthPending),
             HealthStatus::Warning | HealthStatus::Critical => Err(ClientError::Unhealthy),
         }
+    }
+
+    fn lacks_only_application(&self) -> bool {
+        self.health.as_ref().is_some_and(|health| {
+            let mut checks = health.problems.iter().map(|problem| &problem.check);
+            health.verdict == Verdict::Broken
+                && health.pending.is_empty()
+                && health.promises.redundant.passes()
+                && health.promises.recoverable.passes()
+                && !health.problems.is_empty()
+                && checks.all(|check| check == "mount_lease")
+        })
     }
 
     fn check_promises(&self) -> Result<(), ClientError> {
