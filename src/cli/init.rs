@@ -167,7 +167,8 @@ impl Initializer for SourceInitializer {
                 StartPolicy::AwaitsInit(format!("this node has no data, and waits: {error}"))
             }
             Err(error) => StartPolicy::Unknown(format!(
-                "this node has no data, and starts no cluster until it can read the archive: {error}"
+                "this node has no data, and starts no cluster until it can read the archive: \
+                 {error}"
             )),
         }
     }
@@ -322,7 +323,7 @@ pub(crate) fn saved_restore(
     let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
     let saved = match SavedSource::read(data_dir) {
         Err(error) if !is_pending => {
-            tracing::warn!(%error, "ignoring the record of the source that this cluster started from");
+            tracing::warn!(%error, "ignoring the record of the cluster's source");
             None
         }
         saved => saved?,

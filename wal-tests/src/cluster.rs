@@ -138,6 +138,18 @@ impl ProcessCluster {
         self.wait_leader();
     }
 
+    /// Starts the cluster of one node without its archive, and restarts the node with it. A node
+    /// starts no cluster while it cannot read its archive.
+    pub fn start_then_add_archive(&mut self) {
+        let arguments = self.arguments(0);
+        let position = arguments.len() - 1;
+        arguments.insert(position, "-archive=".to_owned());
+        self.start_all(&Formation::Join);
+        self.stop(0);
+        self.arguments(0).remove(position);
+        self.start_all(&Formation::Join);
+    }
+
     /// Uses `binary` instead of `wallaby` for subsequent node starts.
     pub fn use_binary(&mut self, binary: &Path) {
         self.binary = Some(binary.to_owned());

@@ -282,11 +282,10 @@ fn replacing_the_last_archiving_member_is_reported() {
 }
 
 /// Starts one node with credentials for S3, so that it does not look for any.
-fn start_with_s3(flags: &[&str]) -> ProcessCluster {
+fn prepare_with_s3(flags: &[&str]) -> ProcessCluster {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, flags);
     cluster.set_variable("AWS_ACCESS_KEY_ID", "id");
     cluster.set_variable("AWS_SECRET_ACCESS_KEY", "hunter2");
-    cluster.start_node(0);
     cluster
 }
 
@@ -297,19 +296,20 @@ fn pending_restore_is_reported() {
         "s3://bucket/db?endpoint=http://{}",
         hanging.local_addr().unwrap()
     );
-    let mut cluster = start_with_s3(&["-auto-restore", &url]);
-    wait_problems(&mut cluster, &[["critical", "auto_restore", "node1"]]);
+    let mut cluster = prepare_with_s3(&["-auto-restore", &url]);
+    cluster.start_node(0);
+    wait_problems(&mut cluster, &[["critical", "service", "node1"]]);
 }
 
 #[test]
 fn checks_are_pending_until_the_store_responds() {
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let host = hanging.local_addr().unwrap();
-    let mut cluster = start_with_s3(&[
+    let mut cluster = prepare_with_s3(&[
         "-archive",
         &format!("s3://bucket/db?endpoint=http://{host}"),
     ]);
-    cluster.wait_ready(0);
+    cluster.start_then_add_archive();
     let (exit, text) = command(&cluster, 0, &["status"]);
     assert_eq!(exit, Some(1), "{text}");
     assert!(
@@ -330,8 +330,8 @@ fn members_add_prints_the_backup_flags_without_secrets() {
     let hanging = TcpListener::bind("127.0.0.1:0").unwrap();
     let host = hanging.local_addr().unwrap();
     let url = format!("s3://id:hunter2@bucket/db?region=eu&endpoint=http://id:hunter2@{host}");
-    let mut cluster = start_with_s3(&["--archive-keep=48h", "-archive", &url]);
-    cluster.wait_ready(0);
+    let mut cluster = prepare_with_s3(&["--archive-keep=48h", "-archive", &url]);
+    cluster.start_then_add_archive();
     let (_, text) = command(&cluster, 0, &["members", "add"]);
     let url = format!("s3://bucket/db?endpoint=http://{host}&region=eu");
     assert!(

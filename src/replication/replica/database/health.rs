@@ -108,13 +108,19 @@ impl Monitor<'_> {
         let rejection = membership
             .join_rejection()
             .map(|reason| format!("; {reason}"));
+        let remedy = if membership.cluster().is_none() && membership.obstacle().is_some() {
+            "If the cluster is running, check that this node can reach the nodes in --join. To \
+             start a cluster, see `wallaby help production`."
+        } else {
+            "Check the node's log, and that the nodes named by --join are running. Ask another \
+             node for the state of the cluster."
+        };
         Err(Problem::critical(
             format!(
                 "The node is not serving: {cause}{}.",
                 rejection.unwrap_or_default()
             ),
-            "Check the node's log, and that the nodes named by --join are running. Ask another \
-             node for the state of the cluster.",
+            remedy,
         ))
     }
 }

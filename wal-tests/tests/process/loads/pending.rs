@@ -136,7 +136,7 @@ fn start_and_lose_the_restorer(file: &Path) -> ProcessCluster {
             .ok_or(result)
     });
     let status = Node::of(&cluster, leader).command(&["status"]);
-    assert_contains(&status.unwrap_err(), "a voter with --auto-restore");
+    assert_contains(&status.unwrap_err(), "the voter that has the source");
     cluster
 }
 

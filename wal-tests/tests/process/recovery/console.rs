@@ -23,7 +23,7 @@ fn api_lists_the_timelines_of_each_database() {
     archive.extend(&mut cluster, 2);
     let address = cluster.address(0).to_owned();
     let restores = events(&address, "restore");
-    assert_eq!(restores, ["default: restored by --auto-restore"]);
+    assert_eq!(restores, ["default: restored at the start of the cluster"]);
     create(&address, "acme");
     execute(&address, "acme", "CREATE TABLE t AS SELECT 7 AS v");
     archive.wait_rows(&mut cluster, &["-database", "acme"], &[7]);

@@ -15,9 +15,9 @@ fn url(port: u16) -> String {
     format!("s3://key:hunter2@bucket/a?endpoint=http://user:hunter2@127.0.0.1:{port}&region=r")
 }
 
-/// One node that only archives, and one that also awaits a restore.
+/// One node that archives, and one that is to restore its data first.
 fn start_nodes(url: &str) -> [ProcessCluster; 2] {
-    [
+    let [mut archiving, mut restoring] = [
         &["-archive", url][..],
         &["-archive", url, "-auto-restore", url],
     ]
@@ -26,9 +26,11 @@ fn start_nodes(url: &str) -> [ProcessCluster; 2] {
         for (name, value) in NO_PROXIES {
             cluster.set_variable(name, value);
         }
-        cluster.start_node(0);
         cluster
-    })
+    });
+    restoring.start_node(0);
+    archiving.start_then_add_archive();
+    [archiving, restoring]
 }
 
 #[test]
@@ -37,7 +39,7 @@ fn unreachable_store_is_reported_without_its_password() {
     let [mut archiving, mut restoring] = start_nodes(&url);
     insert(&mut archiving, 1);
     wait_problem(&mut archiving, "archive", "archiving to s3://bucket/a");
-    wait_problem(&mut restoring, "auto_restore", "failed");
+    wait_problem(&mut restoring, "service", "until it can read the archive");
     assert_eq!(
         restoring
             .client()
@@ -76,8 +78,7 @@ fn hanging_store_is_reported() {
     wait_problem(&mut archiving, "recoverable", "");
     // Of several requests that time out together, all but the first fail before the watchdog does.
     wait_problem(&mut archiving, "archive", "");
-    wait_problem(&mut restoring, "archive", "no progress");
-    wait_problem(&mut restoring, "auto_restore", "no progress");
+    wait_problem(&mut restoring, "service", "the archive");
 }
 
 #[test]
@@ -182,7 +183,7 @@ fn hung_store_does_not_prevent_evictions() {
     for (name, value) in NO_PROXIES {
         cluster.set_variable(name, value);
     }
-    cluster.start_all(&Formation::Join);
+    cluster.start_then_add_archive();
     let address = cluster.address(0);
     let names = Vec::from_iter((0..12).map(|number| format!("tenant{number}")));
     // Requests fail with status 503 if they wait too long for a place.

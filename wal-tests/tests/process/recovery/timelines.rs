@@ -189,7 +189,8 @@ fn empty_cluster_never_becomes_the_default() {
         FAST[0],
         "-archive-copy-int=1s",
     ];
-    let mut empty = ProcessCluster::start(1, &Formation::Join, &flags);
+    let mut empty = ProcessCluster::prepare(1, &Formation::Join, &flags);
+    empty.start_then_add_archive();
     wait_problem(&mut empty, "archive_timeline", "another cluster's data");
     assert_eq!(archive.restore(&[]).unwrap().0, [1]);
     insert(&mut empty, 100);
