@@ -70,6 +70,11 @@ impl ClusterSearch {
         !self.awaits_init && (has_peers || self.is_alone(raft_addr))
     }
 
+    /// Whether `--join`, with this many nodes, is the whole list of a new cluster's members.
+    pub fn names_founders(&self, count: usize) -> bool {
+        self.discovery.is_none() && count as u64 >= self.bootstrap_expect
+    }
+
     /// Why service discovery has found no nodes, if it gives a reason.
     pub(crate) fn discovery_failure(&self) -> Option<String> {
         self.discovery.as_ref()?.failure()

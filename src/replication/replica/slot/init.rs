@@ -100,6 +100,10 @@ enum InitError {
     NonVoter(String),
     #[error("two nodes have the ID {0}; give each its own --node-id")]
     SameName(String),
+    #[error("the nodes' --join does not name all founding nodes; name them with --nodes")]
+    UnknownFounders,
+    #[error("the nodes have different archives, {0} and {1}; give them the same --archive")]
+    DifferentArchives(String, String),
     #[error("a node is starting a cluster by itself; repeat the request")]
     NotWaiting,
     #[error(
@@ -139,6 +143,10 @@ impl Init<'_> {
         let Some(coordinator) = decide(&founders, self.request.source.is_some())? else {
             return Ok(response(Outcome::Exists, &founders, None));
         };
+        let search = &self.slot.membership.search;
+        if self.request.nodes.is_empty() && !search.names_founders(founders.len()) {
+            return Err(InitError::UnknownFounders.into());
+        }
         match self.send(coordinator, Step::Coordinate).await? {
             Reply::Coordinated(response) => Ok(response),
             _ => Err(unexpected()),
@@ -156,10 +164,7 @@ impl Init<'_> {
             let reason = "a node has restarted without its data; repeat the request";
             return Err(RequestError::NotReady(reason.to_owned()));
         }
-        let mut checked = self.send_to_all(&founders, Step::Check).await?;
-        let Some(Reply::Checked(archive)) = checked.pop() else {
-            return Err(unexpected());
-        };
+        let archive = common_archive(self.send_to_all(&founders, Step::Check).await?)?;
         self.check_no_other_cluster(archive.as_ref()).await?;
         if self.request.dry_run {
             return Ok(response(Outcome::Possible, &founders, archive));
@@ -395,6 +400,24 @@ fn decide(founders: &Founders, has_source: bool) -> Result<Option<&str>, Request
     let rank = |founder: &Founder| (founder.state != State::Coordinating, founder.raft_id);
     let coordinator = all.into_iter().min_by_key(|(_, founder)| rank(founder));
     Ok(coordinator.map(|(addr, _)| addr.as_str()))
+}
+
+/// The source that all nodes have checked. Any of them may become the leader that restores it.
+fn common_archive(replies: Vec<Reply>) -> Result<Option<ArchiveFacts>, RequestError> {
+    let mut common: Option<ArchiveFacts> = None;
+    for reply in replies {
+        let Reply::Checked(archive) = reply else {
+            return Err(unexpected());
+        };
+        if let (Some(one), Some(other)) = (common, &archive)
+            && one.summary.url != other.summary.url
+        {
+            let other = other.summary.url.clone();
+            return Err(InitError::DifferentArchives(one.summary.url, other).into());
+        }
+        common = archive;
+    }
+    Ok(common)
 }
 
 fn response(outcome: Outcome, founders: &Founders, archive: Option<ArchiveFacts>) -> InitResponse {

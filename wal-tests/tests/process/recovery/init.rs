@@ -157,6 +157,24 @@ fn concurrent_and_interrupted_calls_create_one_cluster() {
 }
 
 #[test]
+fn founders_must_be_known_and_have_one_archive() {
+    let (former, archive) = (Archive::new(), Archive::new());
+    for archive in [&former, &archive] {
+        archive.extend(&mut archive.start(1, &[]), 1);
+    }
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Init, &["-archive", &archive.url]);
+    set_flag(&mut cluster, 1, "-archive", Some(&former.url));
+    start_nodes(&mut cluster);
+    let recover = ["-recover", "-yes"];
+    assert_contains(&init(&cluster, &recover).unwrap_err(), "different archives");
+    kill_all(&mut cluster);
+    let other = format!("http://{}", cluster.address(1));
+    set_flag(&mut cluster, 0, "-join", Some(&other));
+    cluster.start_node(0);
+    assert_contains(&init(&cluster, &recover).unwrap_err(), "with --nodes");
+}
+
+#[test]
 fn lost_cluster_starts_only_as_a_recovery_and_keeps_its_tokens() {
     let archive = Archive::new();
     let (mut cluster, token) = production(&archive, 3);
