@@ -172,6 +172,8 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
     let mut settings = config.stores.clone();
     let saved = init::saved_restore(&config.data_dir, settings.archive_key.as_deref());
     if let Some(saved) = saved.map_err(Box::new)? {
+        // Only `wallaby init` can complete the start that it has begun.
+        config.host.database.awaits_init |= !saved.is_done;
         settings.restore = saved;
     }
     let stores = Stores::open(

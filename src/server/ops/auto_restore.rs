@@ -61,10 +61,7 @@ enum AutoRestoreError {
     Sql(String),
     #[error("the backup is empty")]
     Empty,
-    #[error(
-        "the nodes have no data and the archive is empty, although --cluster-exists is set; check \
-         that the volumes are mounted"
-    )]
+    #[error("the nodes have no data and the archive is empty; check that the volumes are mounted")]
     EmptyArchive,
     #[error("the archived cluster required a login, but --auth is missing")]
     MissingAuth,
@@ -181,7 +178,8 @@ impl Task {
             }
             RestoreSource::OwnArchive(store) => {
                 let tree = TimelineTree::load(&store.cached())?;
-                if tree.is_empty() && self.database.config().cluster_exists {
+                let config = self.database.config();
+                if tree.is_empty() && (config.cluster_exists || config.awaits_init) {
                     return Err(AutoRestoreError::EmptyArchive);
                 } else if tree.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");

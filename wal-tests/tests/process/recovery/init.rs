@@ -255,6 +255,32 @@ fn unattended_restore_does_not_guess_whether_tokens_stay_valid() {
 }
 
 #[test]
+fn interrupted_recovery_does_not_continue_from_an_empty_archive() {
+    let archive = Archive::new();
+    let mut cluster = ProcessCluster::start(2, &Formation::Expect, &["-archive", &archive.url]);
+    archive.extend(&mut cluster, 1);
+    wipe_all(&mut cluster);
+    start_nodes(&mut cluster);
+    assert_waiting(&mut cluster);
+    // The state after the nodes have saved the source, and before they have a log.
+    kill_all(&mut cluster);
+    let saved = json!({"purpose": "recover", "location": archive.url, "key": "own"});
+    for dir in [0, 1].map(|node| cluster.data_dir(node)) {
+        fs::write(dir.join("init.json"), saved.to_string()).unwrap();
+        fs::write(dir.join("auto-restore.pending"), "").unwrap();
+    }
+    fs::create_dir(archive.path("away")).unwrap();
+    archive.toggle("archive");
+    start_nodes(&mut cluster);
+    assert_waiting(&mut cluster);
+    let recover = ["-recover", "-yes"];
+    assert_contains(&init(&cluster, &recover).unwrap_err(), "has no data");
+    archive.toggle("archive");
+    init(&cluster, &recover).unwrap();
+    assert_eq!(rows(&mut cluster), [1]);
+}
+
+#[test]
 fn recovery_from_a_replicated_bucket_keeps_the_tokens() {
     let archive = Archive::new();
     let (mut lost, token) = production(&archive, 1);
