@@ -18,6 +18,7 @@ use wallaby_replica::write_durably;
 use wallaby_runtime::config::bootstrap::{
     ArchiveFacts, Initializer, InitializerError, StartPolicy,
 };
+use wallaby_wal::CommitTime;
 
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::config_error::ConfigError;
@@ -163,9 +164,11 @@ impl Initializer for SourceInitializer {
         };
         match checked {
             Ok(()) => StartPolicy::Unattended,
-            Err(error @ (SourceError::UsedArchive(_) | SourceError::UnknownPurpose(_))) => {
-                StartPolicy::AwaitsInit(format!("this node has no data, and waits: {error}"))
-            }
+            Err(
+                error @ (SourceError::UsedArchive(_)
+                | SourceError::UnknownPurpose(_)
+                | SourceError::StillWritten(_)),
+            ) => StartPolicy::AwaitsInit(format!("this node has no data, and waits: {error}")),
             Err(error) => StartPolicy::Unknown(format!(
                 "this node has no data, and starts no cluster until it can read the archive: \
                  {error}"
@@ -176,13 +179,17 @@ impl Initializer for SourceInitializer {
 
 impl SourceInitializer {
     /// A recovery and a copy differ only in their tokens, which only named databases have. A start
-    /// is clearly a recovery if it continues the archive at the same URL and at a former address.
+    /// is clearly a recovery if it continues the archive with the same URL, name and address.
     fn check_purpose_is_clear(&self, source: &Store) -> Result<(), SourceError> {
+        let is_own = self.restorer.archive.as_ref().map(Store::url) == Some(source.url());
+        if is_own {
+            check_unwritten(source)?;
+        }
         if source.database_ids()?.is_empty() {
             return Ok(());
         }
-        let own_url = self.restorer.archive.as_ref().map(Store::url);
-        if own_url == Some(source.url())
+        if is_own
+            && ClusterName::of(source)? == self.cluster_name
             && !Origin::of(source)?.is_some_and(|origin| origin.is_copied_to(source))
             && (newest(source)?.1).is_some_and(|writer| self.raft_addrs.contains(&writer))
         {
@@ -277,19 +284,13 @@ impl SourceInitializer {
             if !is_decided && Origin::of(store)?.is_some_and(|origin| origin.requires_login) {
                 return Err(SourceError::MissingAuth);
             }
-            let age = Duration::from_micros(timestamp::now().0.saturating_sub(state.time.0));
-            if age < RECENT {
-                thread::sleep(UPLOAD_WAIT);
-                if newest(store)?.0 != state {
-                    return Err(SourceError::StillWritten(store.url().to_owned()));
-                }
-            }
+            check_unwritten(store)?;
         }
         Ok(ArchiveFacts {
             summary: ArchiveSummary {
                 url: store.url().to_owned(),
                 cluster_name: saved.cluster_name.clone(),
-                last_commit: timestamp::text(state.time),
+                last_commit: timestamp::text(last_commit(store)?.max(state.time)),
             },
             replaced: writer
                 .filter(|_| is_recovery)
@@ -363,6 +364,34 @@ fn newest(store: &Store) -> Result<(State, Option<String>), SourceError> {
     ))
 }
 
+/// Fails if a cluster is seen to write to the archive.
+fn check_unwritten(store: &Store) -> Result<(), SourceError> {
+    let before = last_commit(store)?;
+    if Duration::from_micros(timestamp::now().0.saturating_sub(before.0)) < RECENT {
+        thread::sleep(UPLOAD_WAIT);
+        if last_commit(store)? != before {
+            return Err(SourceError::StillWritten(store.url().to_owned()));
+        }
+    }
+    Ok(())
+}
+
+/// The time of the newest commit of the default database and a sample of the named ones.
+fn last_commit(root: &Store) -> Result<CommitTime, SourceError> {
+    let ids = root.database_ids()?;
+    let sample = ids
+        .iter()
+        .take(SAMPLED_DATABASES)
+        .map(|id| root.database(id));
+    let mut last = CommitTime::default();
+    for store in sample.chain([root.clone()]) {
+        let tree = TimelineTree::load(&store)?;
+        let states = tree.timelines().filter_map(|timeline| timeline.head?.state);
+        last = states.map(|state| state.time).fold(last, Ord::max);
+    }
+    Ok(last)
+}
+
 /// Checks that a backup exists, and returns the name of its cluster if it records one.
 fn check_backup(path: &str, purpose: Purpose) -> Result<Option<String>, SourceError> {
     if purpose == Purpose::Recover {
@@ -384,6 +413,8 @@ fn file_error(file: &Path) -> impl FnOnce(io::Error) -> SourceError {
     move |source| SourceError::File { file, source }
 }
 
+/// Each costs several requests to the store.
+const SAMPLED_DATABASES: usize = 16;
 const SOURCE_FILE: &str = "init.json";
 const KEY_FILE: &str = "init.key";
 /// A cluster whose last archived commit is younger than this may still be running.

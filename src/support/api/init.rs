@@ -66,6 +66,6 @@ pub struct ArchiveSummary {
     pub url: String,
     /// The `--cluster-name` of the cluster that wrote it.
     pub cluster_name: Option<String>,
-    /// The time of the default database's last commit, in RFC 3339.
+    /// The time of the last commit, in RFC 3339. Of many named databases, only some are read.
     pub last_commit: String,
 }

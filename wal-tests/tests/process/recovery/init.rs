@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::process::{Command, Stdio};
+use std::sync::mpsc::RecvTimeoutError::Timeout;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -305,6 +306,29 @@ fn rehearsal_does_not_take_over_a_running_cluster() {
     assert_contains(&error, "stop it, or make a copy with --copy");
     assert_waiting(&mut rehearsal);
     archive.extend(&mut cluster, 2);
+}
+
+/// The rehearsal cannot greet production, and only a named database is being written.
+#[test]
+fn rehearsal_notices_the_commits_of_a_cluster_that_it_cannot_reach() {
+    let archive = Archive::new();
+    let (cluster, _) = production(&archive, 1);
+    let key = archive.path("cluster.key").display().to_string();
+    printed(&run(&["keygen", &key])).unwrap();
+    let mut rehearsal = archive.prepare(1, &["-cluster-name=production", "-cluster-key", &key]);
+    let address = cluster.address(0).to_owned();
+    let (done, is_done) = std::sync::mpsc::channel::<()>();
+    let writer = std::thread::spawn(move || {
+        while is_done.recv_timeout(Duration::from_millis(100)) == Err(Timeout) {
+            databases::execute(&address, "acme", "INSERT INTO t VALUES(random())");
+        }
+    });
+    start_nodes(&mut rehearsal);
+    rehearsal.wait_log(0, "still writes to");
+    let error = init(&rehearsal, &["-recover", "-yes"]).unwrap_err();
+    assert_contains(&error, "still writes to");
+    drop(done);
+    writer.join().unwrap();
 }
 
 #[test]
