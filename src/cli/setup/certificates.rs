@@ -60,10 +60,13 @@ impl Authority {
         Ok(Some(Self { issuer, subject }))
     }
 
-    /// Whether this CA has issued the certificate, which is the `text` of `file`.
-    pub(super) fn has_issued(&self, file: &Path, text: &str) -> Result<bool, SetupError> {
+    /// Whether [`Self::issue`] can replace the certificate, which is the `text` of `file`. One with
+    /// several names is the operator's own.
+    pub(super) fn can_renew(&self, file: &Path, text: &str) -> Result<bool, SetupError> {
         inspect(file, text, |certificate| {
+            let names = certificate.subject_alternative_name().ok().flatten();
             certificate.issuer().as_raw() == self.subject
+                && names.is_none_or(|names| names.value.general_names.len() == 1)
         })
     }
 

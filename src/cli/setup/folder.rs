@@ -84,7 +84,7 @@ impl Folder {
         let (found, key) = (private_file::read(&file)?, private_file::read(&key_file)?);
         let authority = match (&originals.authority, found) {
             (Some(authority), None) => authority,
-            (Some(authority), Some(found)) if authority.has_issued(&file, &found)? => authority,
+            (Some(authority), Some(found)) if authority.can_renew(&file, &found)? => authority,
             (None, None) => return Err(SetupError::NoAuthority(file)),
             (_, Some(_)) if key.is_none() => return Err(SetupError::Lost(key_file)),
             (_, Some(_)) => {

@@ -98,7 +98,8 @@ fn describe_folders(folders: &[Folder]) -> impl Iterator<Item = String> {
          them to its machine. It needs a new {CONFIG}, and a restart, only for --archive.\n\
          A renewed certificate is valid for {CERTIFICATE_DAYS} days."
     );
-    let renew = "These were not renewed, because no ca.key here has issued them:".to_owned();
+    let renew =
+        "These were not renewed, because they are your own, or ca.key is missing:".to_owned();
     [(copy_new, new), (copy_changed, changed), (renew, kept)]
         .into_iter()
         .filter(|(_, lines)| !lines.is_empty())

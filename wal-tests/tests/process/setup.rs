@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rcgen::{CertificateParams, Issuer, KeyPair};
 use serde_json::Value;
 use wal_tests::certificates::CertificateAuthority;
 use wal_tests::mount::wait;
@@ -226,4 +227,16 @@ fn own_certificates_are_kept() {
     );
     assert!(!found.contains_key("ca.crt") && !found["admin.toml"].contains("ca-cert"));
     assert_eq!(found["a/users.json"], "[]");
+
+    // The operator has used the generated CA to add the name of a load balancer.
+    fs::remove_dir_all(prod).unwrap();
+    setup(dir, "a");
+    let found = files(prod);
+    let [ca_key, key] = ["ca.key", "a/http.key"].map(|it| KeyPair::from_pem(&found[it]).unwrap());
+    let issuer = Issuer::from_ca_cert_pem(&found["ca.crt"], ca_key).unwrap();
+    let names = CertificateParams::new(["a".to_owned(), "balancer".to_owned()]).unwrap();
+    let own = names.signed_by(&key, &issuer).unwrap().pem();
+    fs::write(prod.join("a/http.crt"), &own).unwrap();
+    setup(dir, "a");
+    assert_eq!(files(prod)["a/http.crt"], own);
 }
