@@ -92,6 +92,7 @@ enum ArgumentError {
 /// Lists or changes the users.
 pub(crate) fn run(flags: &UserFlags) -> Result<(), UserError> {
     let file = &flags.auth;
+    let is_new = !file.exists();
     let (verb, name, generated) = match &flags.action {
         Action::List => return list(file),
         Action::Add {
@@ -107,10 +108,12 @@ pub(crate) fn run(flags: &UserFlags) -> Result<(), UserError> {
             ("removed", name, None)
         }
     };
-    let mut text = format!(
-        "User {name} was {verb}. Copy {} to every node; the nodes reload it without a restart.",
-        file.display()
-    );
+    let path = file.display();
+    let mut text = if is_new {
+        format!("Created {path}, with {name} as its only user. To edit another file, pass --auth.")
+    } else {
+        format!("User {name} was {verb}. Copy {path} to every node, which reloads it by itself.")
+    };
     let mut json = json!({ verb: name, "file": file.display().to_string() });
     if let Some(password) = generated {
         text = format!("{text}\nPassword: {password}");
