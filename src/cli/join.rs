@@ -74,6 +74,7 @@ pub(crate) fn add_urls(host: &mut HostConfig, urls: &[String], ca_file: Option<P
     if urls.is_empty() {
         return;
     }
+    host.database.joins_by_url = true;
     let targets = Targets {
         urls: urls.to_vec(),
         own: host

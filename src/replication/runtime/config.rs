@@ -199,6 +199,8 @@ pub struct DatabaseConfig {
     /// The credentials with which this node joins or bootstraps a cluster that requires
     /// authentication.
     pub join_as: Option<Credentials>,
+    /// Whether `--join` has HTTP URLs, whose Raft addresses that user must be allowed to look up.
+    pub joins_by_url: bool,
     /// Whether the node may run without users in a cluster that has required a login.
     pub is_auth_off: bool,
     /// The size limit for the result rows of one request.
@@ -278,6 +280,7 @@ impl DatabaseConfig {
             log_segment_bytes: LogOptions::default().segment_bytes,
             extensions: Extensions::default(),
             join_as: None,
+            joins_by_url: false,
             is_auth_off: false,
             result_bytes_max: Limits::default().result_bytes_max,
             scrub_rate: SCRUB_RATE,

@@ -246,6 +246,11 @@ fn node_that_could_not_join_again_must_not_be_wiped() {
                 .ok_or(text)
         });
     }
+    file.replace(&users("first", "join").to_string());
+    let url = format!("http://{}", cluster.address(0));
+    crate::health::set_flag(&mut cluster, 1, "-bootstrap-expect", None);
+    crate::health::restart_with(&mut cluster, 1, "-join", Some(&url));
+    cluster.wait_problem(0, "join_user", &["lacks the permission status"]);
 }
 
 #[test]
