@@ -58,7 +58,7 @@ impl ClientTls {
                     .dangerous()
                     .with_custom_certificate_verifier(Arc::new(verifier))
             }
-            None => builder.with_root_certificates(system_root_store()),
+            None => builder.with_root_certificates(default_roots()),
         };
         let Some((certificate, key)) = &self.identity else {
             return Ok(builder.with_no_client_auth());
@@ -67,6 +67,15 @@ impl ClientTls {
         let key = read(key_name, key, pem::private_key)?;
         builder.with_client_auth_cert(chain, key).map_err(rejected)
     }
+}
+
+/// The system's CAs, or the public web's on a system that has none, such as our container image.
+fn default_roots() -> rustls::RootCertStore {
+    let mut roots = system_root_store();
+    if roots.is_empty() {
+        roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+    }
+    roots
 }
 
 fn verifier(
