@@ -102,8 +102,8 @@ pub enum MountError {
     },
     /// The database of this path has lost its tables. Has the command that rebinds the path.
     #[error(
-        "the database of {0} had tables, and is now empty; restore its data. To begin again \
-         without that, run `{1}`"
+        "the database of {0} should have tables, but is now empty; check --database, or restore \
+         its data. To begin again without that, run `{1}`"
     )]
     Emptied(PathBuf, String),
     /// The path may not run its command. Has the cause, and the command that rebinds the path.

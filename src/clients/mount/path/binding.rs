@@ -192,7 +192,11 @@ pub(crate) async fn rebind(config: &MountConfig) -> Result<(), MountError> {
         let search = nodes.for_database(&binding.name);
         let found = search.find_leader(Purpose::Pages).await?;
         let known = found.description.application.or(binding.application());
-        binding.write(&binding.record_of(&found, known.or(Some(FIRST_APPLICATION))))?;
+        binding.write(&Record {
+            // An empty database without an application is probably not the one that was meant.
+            had_tables: known.is_none(),
+            ..binding.record_of(&found, known.or(Some(FIRST_APPLICATION)))
+        })?;
         let path = binding.file.path().display();
         tracing::info!("{path} now belongs to the database {:?}", binding.name);
     }
