@@ -12,7 +12,7 @@ use std::{fmt, fs, io, thread};
 
 use serde::{Deserialize, Serialize};
 use wallaby_api::init::{ArchiveSummary, Purpose, Source};
-use wallaby_archive::{ArchiveKey, ClusterName, Origin, State, Store, TimelineTree};
+use wallaby_archive::{ArchiveKey, ClusterName, Origin, Store, TimelineTree};
 use wallaby_archive::{redact, timestamp};
 use wallaby_replica::write_durably;
 use wallaby_runtime::config::bootstrap::{
@@ -191,7 +191,7 @@ impl SourceInitializer {
         if is_own
             && ClusterName::of(source)? == self.cluster_name
             && !Origin::of(source)?.is_some_and(|origin| origin.is_copied_to(source))
-            && (newest(source)?.1).is_some_and(|writer| self.raft_addrs.contains(&writer))
+            && last_writer(source)?.is_some_and(|(_, addr)| self.raft_addrs.contains(&addr))
         {
             return Ok(());
         }
@@ -265,7 +265,7 @@ impl SourceInitializer {
             return Ok(());
         };
         match TimelineTree::load(own) {
-            Ok(tree) if tree.is_empty() => Ok(()),
+            Ok(tree) if tree.is_empty() && own.database_ids()?.is_empty() => Ok(()),
             Ok(_) | Err(wallaby_archive::Error::Key { .. }) => {
                 Err(SourceError::UsedArchive(own.url().to_owned()))
             }
@@ -276,7 +276,12 @@ impl SourceInitializer {
     /// Checks that an archive can be restored, and that a recovery would not compete with the
     /// cluster that it replaces.
     fn examine(&self, store: &Store, saved: &SavedSource) -> Result<ArchiveFacts, SourceError> {
-        let (state, writer) = newest(store)?;
+        // A cluster can recover its own named databases without the default one.
+        let is_own = self.restorer.archive.as_ref().map(Store::url) == Some(store.url());
+        if TimelineTree::load(store)?.is_empty() && (!is_own || store.database_ids()?.is_empty()) {
+            return Err(SourceError::EmptySource(store.url().to_owned()));
+        }
+        let writer = last_writer(store)?;
         let is_recovery = saved.purpose == Purpose::Recover;
         if is_recovery {
             let database = self.restorer.database();
@@ -290,11 +295,9 @@ impl SourceInitializer {
             summary: ArchiveSummary {
                 url: store.url().to_owned(),
                 cluster_name: saved.cluster_name.clone(),
-                last_commit: timestamp::text(last_commit(store)?.max(state.time)),
+                last_commit: timestamp::text(last_commit(store)?),
             },
-            replaced: writer
-                .filter(|_| is_recovery)
-                .map(|addr| (state.cluster.0, addr)),
+            replaced: writer.filter(|_| is_recovery),
         })
     }
 }
@@ -346,22 +349,18 @@ pub(crate) fn saved_restore(
     }))
 }
 
-/// The state that a restore would return, and the Raft address of a node that has archived it.
-fn newest(store: &Store) -> Result<(State, Option<String>), SourceError> {
+/// The ID of the cluster whose default database a restore would return, and the Raft address of a
+/// node that has archived it.
+fn last_writer(store: &Store) -> Result<Option<(u128, String)>, SourceError> {
     let tree = TimelineTree::load(store)?;
-    let empty = || SourceError::EmptySource(store.url().to_owned());
     if tree.is_empty() {
-        return Err(empty());
+        return Ok(None);
     }
     let timeline = tree.choose(None)?;
-    let state = timeline
-        .head
-        .and_then(|head| head.state)
-        .ok_or_else(empty)?;
-    Ok((
-        state,
-        timeline.record.as_ref().map(|it| it.created_by.clone()),
-    ))
+    let state = timeline.head.and_then(|head| head.state);
+    let state = state.ok_or_else(|| SourceError::EmptySource(store.url().to_owned()))?;
+    let addr = timeline.record.as_ref().map(|it| it.created_by.clone());
+    Ok(addr.map(|addr| (state.cluster.0, addr)))
 }
 
 /// Fails if a cluster is seen to write to the archive.

@@ -179,7 +179,8 @@ impl Task {
             RestoreSource::OwnArchive(store) => {
                 let tree = TimelineTree::load(&store.cached())?;
                 let config = self.database.config();
-                if tree.is_empty() && (config.cluster_exists || config.awaits_init) {
+                let expects_data = config.cluster_exists || config.awaits_init;
+                if tree.is_empty() && expects_data && store.database_ids()?.is_empty() {
                     return Err(AutoRestoreError::EmptyArchive);
                 } else if tree.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");

@@ -298,7 +298,11 @@ fn pending_restore_is_reported() {
     );
     let mut cluster = prepare_with_s3(&["-auto-restore", &url]);
     cluster.start_node(0);
-    wait_problems(&mut cluster, &[["critical", "service", "node1"]]);
+    let expected = [
+        ["critical", "service", "node1"],
+        ["warning", "auto_restore", "node1"],
+    ];
+    wait_problems(&mut cluster, &expected);
 }
 
 #[test]

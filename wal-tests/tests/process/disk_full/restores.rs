@@ -92,7 +92,14 @@ fn restore_with_one_copy(name: &str) {
     );
     drop((disks, cluster));
 
-    let (mut cluster, _disks) = start(&["-archive", &url, "-auto-restore", &url]).unwrap();
+    let flags = [
+        "-archive",
+        &url,
+        "-auto-restore",
+        &url,
+        "-auto-restore-replaces",
+    ];
+    let (mut cluster, _disks) = start(&flags).unwrap();
     if name != "default" {
         // The files of the interrupted attempt must not keep their space.
         let fullest = cluster.wait("the first steps", |cluster| {

@@ -19,6 +19,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::third_party::{are_installed, copy};
 
 use super::fixture::{self, Archive, assert_contains, now, printed, start, wipe_all};
+use super::init::{init, waiting};
 use crate::health::restart_with;
 
 const SLEEPY: [&str; 2] = ["-database-sleep-after", "1s"];
@@ -201,6 +202,10 @@ fn database_that_the_archived_catalog_lacks_is_restored() {
             }
         }
         cluster.start_node(0);
+        if !has_catalog {
+            assert_contains(&init(&cluster, &[]).unwrap_err(), "has data");
+            init(&cluster, &["-recover", "-yes"]).unwrap();
+        }
         expect_rows(&mut cluster, "late", &[2]);
         expect_rows(&mut cluster, "early", &[1]);
     }
@@ -217,8 +222,8 @@ fn copy_restores_from_another_archive_also_after_a_restart() {
     cluster.stop(0);
     let objects = original.objects("");
 
-    let flags = ["-archive", &own.url, "-auto-restore", &original.url];
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let mut cluster = waiting(1, &["-archive", &own.url]);
+    init(&cluster, &["-copy", &original.url]).unwrap();
     own.wait_rows(&mut cluster, &["-database", "kept"], &[1]);
     cluster.kill(0);
     start(&mut cluster);

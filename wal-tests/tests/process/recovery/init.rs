@@ -26,7 +26,7 @@ pub(super) fn start_nodes(cluster: &mut ProcessCluster) {
     }
 }
 
-fn waiting(nodes: usize, flags: &[&str]) -> ProcessCluster {
+pub(super) fn waiting(nodes: usize, flags: &[&str]) -> ProcessCluster {
     let mut cluster = ProcessCluster::prepare(nodes, &Formation::Init, flags);
     start_nodes(&mut cluster);
     cluster

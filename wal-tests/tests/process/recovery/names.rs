@@ -69,7 +69,8 @@ fn existing_archive_is_named_by_its_writer_and_can_be_renamed() {
     let mut production = archive.start(1, &[]);
     archive.extend(&mut production, 1);
     let mut empty =
-        ProcessCluster::start(1, &Formation::Join, &["-archive", &archive.url, STAGING]);
+        ProcessCluster::prepare(1, &Formation::Join, &["-archive", &archive.url, STAGING]);
+    empty.start_then_add_archive();
     wait_problem(&mut empty, "archive_timeline", "another cluster's data");
 
     production.kill(0);

@@ -12,6 +12,7 @@ use super::databases::{
     create_archived, directory, expect_rows, expect_rows_at, insert, wait_catalog,
 };
 use super::fixture::{self, Archive, assert_contains, printed};
+use super::init::{init, waiting};
 
 fn recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
     let command = ["database", "recover", "-yes", "-host", cluster.address(0)];
@@ -380,8 +381,8 @@ fn purged_database_does_not_return_from_the_archive_of_the_original() {
     let mut cluster = original.start(1, &[]);
     create_archived(&original, &mut cluster, "acme", 1);
     cluster.stop(0);
-    let flags = ["-archive", &own.url, "-auto-restore", &original.url];
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let mut cluster = waiting(1, &["-archive", &own.url]);
+    init(&cluster, &["-copy", &original.url]).unwrap();
     own.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
     purge(&mut cluster, "acme");
     cluster.stop(0);
