@@ -110,9 +110,10 @@ fn empty_database_needs_create_and_an_emptied_one_needs_more() {
     let mount = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
     assert_refused(with(mount, "-database a,default MNT -- true"), NO_RECORD);
     assert_refused(with(mount, "-database a MNT/a.db -- true"), NO_RECORD);
-    // This standby has forgotten --database.
+    // This standby has the wrong --database.
+    create(address, "b");
     let standby = &mut Mount::prepare(&fixture.cluster.addresses(), &[], &[]);
-    refuse_and_rebind(with(standby, "MNT/a.db -- true"), NO_RECORD);
+    refuse_and_rebind(with(standby, "-database b MNT/a.db -- true"), NO_RECORD);
     assert_refused(standby, "is now empty; check --database");
     with(mount, "-create -database a MNT/a.db -- sleep 600").spawn();
     mount.wait_log("started the command");

@@ -250,7 +250,9 @@ fn node_that_could_not_join_again_must_not_be_wiped() {
     let url = format!("http://{}", cluster.address(0));
     crate::health::set_flag(&mut cluster, 1, "-bootstrap-expect", None);
     crate::health::restart_with(&mut cluster, 1, "-join", Some(&url));
-    cluster.wait_problem(0, "join_user", &["lacks the permission status"]);
+    let member = json!({"username": "member", "password": "first", "perms": ["join"]});
+    file.replace(&json!([member]).to_string());
+    cluster.wait_log(1, "lacks the permission status");
 }
 
 #[test]
