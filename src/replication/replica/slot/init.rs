@@ -102,6 +102,11 @@ enum InitError {
     SameName(String),
     #[error("the nodes' --join does not name all founding nodes; name them with --nodes")]
     UnknownFounders,
+    #[error(
+        "--nodes must name most of the {0} nodes in --join, because the others may have a cluster \
+         already; start more nodes, or remove the lost ones from --join"
+    )]
+    Minority(usize),
     #[error("the nodes have different archives, {0} and {1}; give them the same --archive")]
     DifferentArchives(String, String),
     #[error("a node is starting a cluster by itself; repeat the request")]
@@ -146,6 +151,8 @@ impl Init<'_> {
         let search = &self.slot.membership.search;
         if self.request.nodes.is_empty() && !search.names_founders(founders.len()) {
             return Err(InitError::UnknownFounders.into());
+        } else if founders.len() * 2 <= search.join.len() {
+            return Err(InitError::Minority(search.join.len()).into());
         }
         match self.send(coordinator, Step::Coordinate).await? {
             Reply::Coordinated(response) => Ok(response),

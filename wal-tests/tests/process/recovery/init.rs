@@ -87,6 +87,8 @@ fn nodes_wait_for_all_founders_and_never_start_empty_again() {
     assert_contains(&init(&cluster, &["-wait-seconds=0"]).unwrap_err(), &missing);
     assert_waiting(&mut cluster);
 
+    let alone = ["-nodes", cluster.flag(0, "-raft-addr")];
+    assert_contains(&init(&cluster, &alone).unwrap_err(), "most of the 3 nodes");
     let founders = [0, 1]
         .map(|node| cluster.flag(node, "-raft-addr"))
         .join(",");
