@@ -28,7 +28,7 @@ pub(super) fn of_node(host: &Host, record: &Record) -> String {
     render(
         "# Each key is a flag of `wallaby serve`. `wallaby setup` updates `join`.\n",
         &settings,
-    )
+    ) + "# A node that was removed stays out, also after a reboot.\nrejoin = false\n"
 }
 
 /// The file for a client's commands, without the list of hosts. `user` is `NAME[:PASSWORD]`.
