@@ -43,7 +43,7 @@ pub(crate) enum SourceError {
     UsedArchive(String),
     #[error("the node has no --archive; name the archive, as in `wallaby init --recover URL`")]
     NoArchive,
-    #[error("{0} has no data; check the URL, or run `wallaby init` for an empty cluster")]
+    #[error("{0} has no data; check the URL and, for a directory, that its volume is mounted")]
     EmptySource(String),
     #[error("--source-key is not a key file of an archive")]
     InvalidKey,
@@ -385,7 +385,10 @@ fn last_commit(root: &Store) -> Result<CommitTime, SourceError> {
     let mut last = CommitTime::default();
     for store in sample.chain([root.clone()]) {
         let tree = TimelineTree::load(&store)?;
-        let states = tree.timelines().filter_map(|timeline| timeline.head?.state);
+        let eligible = tree
+            .timelines()
+            .filter(|timeline| tree.is_eligible(timeline));
+        let states = eligible.filter_map(|timeline| timeline.head?.state);
         last = states.map(|state| state.time).fold(last, Ord::max);
     }
     Ok(last)

@@ -66,7 +66,8 @@ pub fn run(flags: &InitFlags) -> Result<(), ClientError> {
     if flags.recover && !flags.yes {
         let (checked, _) = send(&cluster, &request, timeout)?;
         if let Some(archive) = &checked.archive {
-            let question = "The new cluster takes its place, so it must never run again.";
+            let question =
+                "That cluster must never run again, because the new one takes its place.";
             confirm(false, &format!("{} {question}", describe(archive)))?;
         }
     }

@@ -19,8 +19,8 @@ pub enum Error {
     },
     /// Several timelines each have commits that the others lack. Carries their descriptions.
     #[error(
-        "the archive has diverging timelines ({}). Choose one with --timeline N, or make one the \
-         default with `wallaby archive select URL --timeline N`", .0.join("; ")
+        "the archive has diverging timelines ({}). Make one the default with `wallaby archive \
+         select URL --timeline N`, or pass --timeline N to `wallaby restore`", .0.join("; ")
     )]
     Ambiguous(Vec<String>),
     /// An object differs from what was stored.
