@@ -112,6 +112,7 @@ fn run_command(line: CommandLine, arguments: &[OsString]) -> ExitCode {
         Command::HashPassword => exit_status(password::print_hash()),
         Command::Help { words } => exit_status(manual::run(&words)),
         Command::Import(flags) => exit_status(wallaby_client::import::run(&flags)),
+        Command::Recover(flags) => exit_status(wallaby_client::recover::run(&flags)),
         Command::Init(flags) => exit_status(wallaby_client::init::run(&flags)),
         Command::Inspect { arguments } => inspect(arguments),
         Command::Keygen { file } => exit_status(keygen::run(&file)),

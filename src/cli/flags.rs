@@ -105,6 +105,8 @@ pub(crate) enum Command {
     Members(wallaby_client::members::MembersFlags),
     /// Mount the database as a file for unmodified SQLite programs.
     Mount(MountFlags),
+    /// Recover the databases that have lost their quorum, from the surviving nodes and the archive.
+    Recover(wallaby_client::recover::RecoverFlags),
     /// Restore the database from a backup, or from an archive at a point in time.
     Restore(wallaby_client::restore::RestoreFlags),
     /// Verify the files of all replicas on all nodes now, and repair them.

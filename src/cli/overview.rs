@@ -26,6 +26,7 @@ Operate a cluster:
   members        List, add, remove and promote nodes; finalize an upgrade
   leader         Show or move the leader
   scrub          Verify and repair the files of all nodes
+  recover        Recover from a lost quorum
 Back up and restore:
   backup         Write a backup to a file
   restore        Restore a backup or a point in time

@@ -1,11 +1,13 @@
 //! `wallaby serve`: starts a node and its HTTP server, and shuts them down on a signal.
 
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
 use wallaby_host::Host;
 use wallaby_http::Report;
@@ -164,7 +166,32 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     let served = runtime.block_on(serve(config, http, discovery, stores));
     // A hung file operation must not prevent the process from exiting.
     runtime.shutdown_background();
-    served
+    match served? {
+        Ending::Stopped => Ok(()),
+        Ending::Restart => Err(ServeError::System {
+            what: "cannot restart for the recovery; start the node again",
+            source: restart(),
+        }),
+    }
+}
+
+/// Why a node has closed without an error.
+enum Ending {
+    Stopped,
+    /// A recovery continues when the node starts.
+    Restart,
+}
+
+/// Replaces the process with a new one that has the same ID and arguments, so that a restart needs
+/// no supervisor. Returns only if that fails.
+fn restart() -> std::io::Error {
+    log_output::flush();
+    // The link also leads to a program whose file an upgrade has replaced, but changes its name.
+    let program = std::env::current_exe().ok().filter(|file| file.exists());
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let mut arguments = std::env::args_os();
+    command.arg0(arguments.next().unwrap_or_default());
+    command.args(arguments).exec()
 }
 
 /// Opens the archive and the backups. The source that `wallaby init` has saved replaces any other.
@@ -247,7 +274,7 @@ async fn serve(
     http: LoadedHttpConfig,
     discovery: Option<Discovery>,
     stores: Stores,
-) -> Result<(), ServeError> {
+) -> Result<Ending, ServeError> {
     // Bind first, so that there is nothing to undo if the port is in use.
     let listener = TcpListener::bind(&config.http_addr)
         .await
@@ -284,18 +311,23 @@ async fn serve(
     let restorer = stores.restorer();
     let (archiver, backups) = stores.start(database);
     let signalled = stop_signal()?;
+    // This one also sees a signal that arrives while the node closes for a restart.
+    let signalled_later = stop_signal()?;
     let failed = host.clone();
     let log_monitor = log_output::monitor(database.clone());
     let stopped_at = Arc::new(OnceLock::new());
     let stopping = Arc::clone(&stopped_at);
     let stop = async move {
         tokio::select! {
-            () = signalled => {}
+            signal = signalled => tracing::info!(signal, "stopping"),
+            () = failed.wait_restart() => {}
             () = failed.wait_failed() => {}
             () = log_monitor => {}
         }
         stopping.get_or_init(Instant::now);
-        notify_systemd(ServiceState::Stopping);
+        if !failed.is_restarting() {
+            notify_systemd(ServiceState::Stopping);
+        }
     };
     // The port is bound, so dependent services can connect. Do not wait for the cluster to form:
     // three nodes that are started one after another would deadlock.
@@ -322,11 +354,13 @@ async fn serve(
         what: "HTTP server",
         source,
     })?;
-    if let Some(reason) = database.failure().borrow().clone() {
+    if host.is_restarting() && timeout(Duration::ZERO, signalled_later).await.is_err() {
+        return Ok(Ending::Restart);
+    } else if let Some(reason) = database.failure().borrow().clone() {
         return Err(ServeError::OutOfService(reason));
     }
     tracing::info!("stopped");
-    Ok(())
+    Ok(Ending::Stopped)
 }
 
 /// The sections of `/status` for the components outside the node.
@@ -347,8 +381,8 @@ fn notify_systemd(state: ServiceState) {
     }
 }
 
-/// Installs the signal handlers, and returns a future that completes on SIGTERM or SIGINT.
-fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError> {
+/// Installs the signal handlers, and returns a future that names the first SIGTERM or SIGINT.
+fn stop_signal() -> Result<impl Future<Output = &'static str> + Send + 'static, ServeError> {
     let failed = |source| ServeError::System {
         what: "cannot install the signal handlers",
         source,
@@ -357,8 +391,8 @@ fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, ServeError
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     Ok(async move {
         tokio::select! {
-            _ = terminate.recv() => tracing::info!(signal = "SIGTERM", "stopping"),
-            _ = interrupt.recv() => tracing::info!(signal = "SIGINT", "stopping"),
+            _ = terminate.recv() => "SIGTERM",
+            _ = interrupt.recv() => "SIGINT",
         }
     })
 }

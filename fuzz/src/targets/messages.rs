@@ -151,7 +151,6 @@ pub(crate) fn samples() -> Vec<Sample> {
 /// An encoded message for an entry of `MESSAGES`. bincode writes a small integer as one byte, and
 /// prefixes strings and lists with their length. The response to a call starts with 0, or with 1
 /// if it is a rejection.
-#[expect(clippy::too_many_lines, reason = "one arm for each message")]
 fn peer_message(name: &str) -> Vec<u8> {
     let member = || [string("n"), string("a:1"), string("a:2"), vec![0]].concat();
     let append_frame = [vec![75], vec![0; 74]].concat();
@@ -163,7 +162,6 @@ fn peer_message(name: &str) -> Vec<u8> {
         "append request"
         | "forwardstream request"
         | "samples request"
-        | "remains request"
         | "hasusers request"
         | "logend request"
         | "synctime request"
@@ -209,9 +207,6 @@ fn peer_message(name: &str) -> Vec<u8> {
         "events request" => [vec![1, 1, 9, 3, 1, 7], string("DROP")].concat(),
         "events response" => [vec![0, 1, 9, 0, 0], string("leader")].concat(),
         "samples response" => [vec![0, 1], string("{}")].concat(),
-        "remains response" => {
-            [vec![0, 1, 0, 1, 9, 1, 7, 1, 6], string("n"), string("h:2")].concat()
-        }
         "hasusers response" => vec![0, 1],
         "logend response" => vec![0, 1, 2, 9, 4],
         "hascommit request" => vec![2, 9, 4, 7, 8, 1, 6, 2, 9, 5, 3, 9, 1, 0],
@@ -251,7 +246,10 @@ fn host_message(name: &str) -> &'static str {
             "due":{"applied":4,"commit":3},"is_provisional":false,"is_open":true,"is_leader":true,
             "is_leaderless":false,"is_pinned":false}}}}"#
         }
-        "host survivor" => r#"{"Ok":{"last":[2,9,4],"has_quorum":false}}"#,
+        "host survivor" => {
+            r#"{"Ok":{"last":[2,9,4],"has_quorum":false,"has_diverged":false,"catalog":null,
+            "history":null}}"#
+        }
         "sleep proposal" => {
             r#"{"key":{"uuid":"00000000-0000-0000-0000-000000000001","id":7},
             "idle_min":{"secs":30,"nanos":0},"applied_index":4}"#

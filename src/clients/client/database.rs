@@ -1,7 +1,6 @@
 //! `wallaby database`: manages named databases through the platform API.
 
 mod create;
-mod recover;
 
 use bytesize::ByteSize;
 use serde_json::{Value, json};
@@ -99,8 +98,12 @@ enum Action {
         #[arg(long, conflicts_with = "at")]
         position: Option<String>,
     },
-    /// Give new replicas to a database that has lost its quorum for good.
-    Recover(recover::RecoverFlags),
+    /// Names the command that has replaced this one.
+    #[command(hide = true)]
+    Recover {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
 }
 
 /// Performs the action, and prints its outcome.
@@ -157,7 +160,7 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
                 reply,
             )
         }
-        Action::Recover(recovery) => recover::run(&cluster, &flags.cluster, recovery)?,
+        Action::Recover { .. } => return Err(ClientError::RecoverMoved),
     };
     report(summary, &json);
     Ok(())

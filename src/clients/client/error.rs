@@ -103,7 +103,29 @@ pub enum ClientError {
     /// The node at this URL reports no status of change data capture.
     #[error("{0} is still starting, or the credentials lack the `status` permission")]
     NoChangeCapture(String),
-    /// These databases still have no quorum after `database recover --all`.
+    /// `database recover` was called.
+    #[error("`wallaby recover` has replaced this command; it shows its plan before it acts")]
+    RecoverMoved,
+    /// Some members do not respond, and the operator has not named them as lost.
+    #[error(
+        "node {} does not respond. Start it if you can. If it is lost for good, make sure that it \
+         is stopped and not merely cut off, and run `wallaby recover --lost {}`",
+        silent.join(", node "),
+        lost.join(",")
+    )]
+    NotNamedAsLost {
+        /// Those members.
+        silent: Vec<String>,
+        /// The complete value of `--lost`.
+        lost: Vec<String>,
+    },
+    /// The nodes have restarted, and the default database still needs a recovery.
+    #[error("a node has cancelled the recovery, and its log says why; repeat the command")]
+    RecoveryCancelled,
+    /// The command has stopped waiting for this.
+    #[error("the recovery is unfinished: {0}; see `wallaby status`, and repeat the command")]
+    RecoveryUnfinished(String),
+    /// These databases still have no quorum after `wallaby recover`.
     #[error("not recovered: {}; remove the causes above, and repeat the command", .0.join(", "))]
     NotRecovered(Vec<String>),
     /// The connection failed after a write was sent and before its response arrived.

@@ -23,6 +23,7 @@ pub mod leader;
 pub mod members;
 pub mod output;
 mod prompt;
+pub mod recover;
 mod request;
 pub mod restore;
 pub mod scrub;

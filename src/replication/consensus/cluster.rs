@@ -11,6 +11,5 @@ pub(crate) mod rebuild_tasks;
 pub mod recent;
 pub mod recover_cluster;
 pub mod relocation;
-pub mod remains;
 pub mod search;
 pub(crate) mod split_brain;

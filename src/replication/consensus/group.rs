@@ -247,16 +247,9 @@ impl RaftGroup {
         );
         tasks.spawn("report a slow disk", probing);
         let progress = Arc::clone(&self.progress);
-        let judging = lost_quorum::watch(consensus(), progress, env.endpoint.clone(), health());
+        let endpoint = env.endpoint.clone();
+        let judging = lost_quorum::watch(consensus(), progress, endpoint, health(), options());
         tasks.spawn("detect a lost quorum", judging);
-        let surveying = crate::cluster::remains::survey(
-            consensus(),
-            Arc::clone(&self.progress),
-            env.endpoint.clone(),
-            store.log.clone(),
-            options(),
-        );
-        tasks.spawn("compare the remaining copies", surveying);
         let following = follow_cluster_version(consensus(), store.settings.watch(), health());
         tasks.spawn("follow the cluster version", following);
         tasks.spawn("connect", keep_connections(consensus()));

@@ -45,7 +45,7 @@ use wallaby_store::data_dir::identity::write_durably;
 use wallaby_store::open::Store;
 use wallaby_store::settings::SettingsStore;
 use wallaby_transport::{Endpoint, Peer, PeerReplica};
-use wallaby_wal::DeltaHeader;
+use wallaby_wal::{ClusterId, DeltaHeader};
 
 /// Asks a voter for the last entry of its log. The response is `None` if the voter cannot stand for
 /// election, so that other voters do not wait for it.
@@ -334,11 +334,8 @@ impl RollbackGuard {
         })
     }
 
-    /// The name of the file that records a divergence. It includes the cluster ID, so the record no
-    /// longer applies after a `peers.json` recovery, which changes that ID.
     fn marker_name(&self) -> String {
-        let cluster = self.consensus.cluster_id();
-        format!("diverged-{:032x}", cluster.map_or(0, |cluster| cluster.0))
+        divergence_marker(self.consensus.cluster_id().unwrap_or(ClusterId(0)))
     }
 
     async fn set_diverged(&self, has_diverged: bool) {
@@ -361,6 +358,13 @@ impl RollbackGuard {
     }
 }
 
+/// The name of the file that records a divergence. It includes the cluster ID, so the record no
+/// longer applies after a recovery, which changes that ID.
+#[must_use]
+pub fn divergence_marker(cluster: ClusterId) -> String {
+    format!("diverged-{:032x}", cluster.0)
+}
+
 fn header_of(entry: &Entry) -> Option<DeltaHeader> {
     match &entry.payload {
         EntryPayload::Normal(payload) => DeltaHeader::peek(&payload.0),
@@ -370,9 +374,8 @@ fn header_of(entry: &Entry) -> Option<DeltaHeader> {
 
 const CAUSE: &str = "The node and its leader have different histories, so the node does not \
     follow. A majority of the voters was probably started from old copies of their volumes.";
-const REMEDY: &str = "Wipe no node. Stop all, and move the data directories that came from old \
-    copies aside; they have the writes since the mistake. Then recover from the other nodes, as \
-    `wallaby help recovery` says under \"Nodes were started from old copies\".";
+const REMEDY: &str = "Wipe no node. Stop the applications, and run `wallaby recover`, which shows \
+    both histories and asks which one to keep.";
 /// The longest time for which a voter defers to one with a longer log. The wait is limited because
 /// that voter may be unable to win, for example in a partial partition.
 const LONGER_LOG_WAIT: Duration = Duration::from_secs(3);

@@ -16,7 +16,6 @@ use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::instance::active_requests::ActiveRequestsQuery;
 use wallaby_consensus::cluster::join_auth::HasUsersRequest;
 use wallaby_consensus::cluster::recent::{EventsRequest, SamplesRequest};
-use wallaby_consensus::cluster::remains::RemainsRequest;
 use wallaby_consensus::leadership::host_heartbeats;
 use wallaby_consensus::leadership::resignation::SyncTimeRequest;
 use wallaby_consensus::members::match_index::MatchIndexRequest;
@@ -53,7 +52,9 @@ pub fn messages() -> Vec<(String, Decoder)> {
     ];
     for kind in (0..=u8::MAX).map_while(Kind::from_byte) {
         let name = format!("{kind:?}").to_lowercase();
-        let [request, response] = decoders(kind);
+        let Some([request, response]) = decoders(kind) else {
+            continue;
+        };
         all.push((format!("{name} request"), request));
         all.push((format!("{name} response"), response));
     }
@@ -67,8 +68,8 @@ pub const HOST_HEARTBEATS: [(&str, Decoder); 2] = [
 ];
 
 /// The decoders of a request and of its response.
-fn decoders(kind: Kind) -> [Decoder; 2] {
-    match kind {
+fn decoders(kind: Kind) -> Option<[Decoder; 2]> {
+    Some(match kind {
         Kind::Greeting => call::<Greeting>(),
         Kind::Vote => call::<VoteMessage>(),
         Kind::PreVote => call::<PreVote>(),
@@ -91,14 +92,14 @@ fn decoders(kind: Kind) -> [Decoder; 2] {
         Kind::Events => call::<EventsRequest>(),
         Kind::Samples => call::<SamplesRequest>(),
         Kind::SyncTime => call::<SyncTimeRequest>(),
-        Kind::Remains => call::<RemainsRequest>(),
+        Kind::Remains => return None,
         Kind::LogEnd => call::<LogEndRequest>(),
         Kind::HasCommit => call::<HasCommitRequest>(),
         Kind::Init => call::<crate::slot::init::InitMessage>(),
         Kind::HasUsers => call::<HasUsersRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),
-    }
+    })
 }
 
 const VERSION: ProtocolVersion = VersionRange::SUPPORTED.newest();

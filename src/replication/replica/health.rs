@@ -142,7 +142,8 @@ impl HealthMonitor {
         let rejected = |member: &MemberStatus| {
             observed::rejected(member, &self.progress.health(member.raft_id))
         };
-        if let Some(mut problem) = observed::leader(&members, own_id, has_quorum) {
+        let recover = lost_quorum::recover_command(&self.consensus, &self.progress);
+        if let Some(mut problem) = observed::leader(&members, own_id, has_quorum, &recover) {
             if let Some(obstacle) = members.iter().find_map(rejected).filter(|_| !has_quorum) {
                 problem.remedy = obstacle.remedy;
             }
@@ -168,7 +169,7 @@ impl HealthMonitor {
             if peer.is_unreachable {
                 // The member's last report is out of date.
                 let problem = rejected(member).unwrap_or_else(|| {
-                    observed::unreachable(member, progress.as_ref(), has_quorum)
+                    observed::unreachable(member, progress.as_ref(), has_quorum, &recover)
                 });
                 health.add(Check::Unreachable, &member.name, None, problem);
                 continue;

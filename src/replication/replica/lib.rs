@@ -67,7 +67,6 @@ pub use scrub::{ScrubError, ScrubMode};
 pub use slot::offline::{Offline, recover_offline, salvage};
 pub use slot::prepare::PreparedDirectory;
 pub use slot::{DirectoryLock, Resources, Slot};
-pub use wallaby_consensus::cluster::remains::Reach;
 pub use wallaby_consensus::leadership::{host_heartbeats, successor};
 pub use wallaby_raft_log::log::SegmentName;
 pub use wallaby_store::commit::stages::Stage;
@@ -79,7 +78,7 @@ pub use wallaby_store::data_dir::upload::{Content, Upload};
 pub use wallaby_store::data_dir::{check_auth, record_auth, take_data_dir};
 pub use wallaby_store::disk::space::reserve as disk_reserve_bytes;
 pub use wallaby_store::disk::watch::DISK_WATCH_INTERVAL;
-pub use wallaby_store::recovery::rebuild::{describe as describe_corruption, seed_spool};
+pub use wallaby_store::recovery::rebuild::{self, describe as describe_corruption, seed_spool};
 pub use wallaby_store::repair::scrub_files;
 pub use wallaby_store::snapshot::SnapshotReader;
 pub use wallaby_store::writer_thread::CheckpointError;
@@ -87,8 +86,10 @@ pub use wallaby_store::writer_thread::CheckpointError;
 /// Read-only access to the files of a data directory, for inspection tools. The directory may be in
 /// use by a running node.
 pub mod files {
+    pub use wallaby_consensus::rollback::divergence_marker;
     pub use wallaby_store::data_dir::REJOINED;
     pub use wallaby_store::data_dir::identity::{FILE as IDENTITY, Identity};
+    pub use wallaby_store::settings::load as settings;
     pub use wallaby_store::snapshot::manifest::{Manifest, ManifestError};
     pub use wallaby_store::snapshot::spool::{INCOMING, INSTALLING, IncomingPages, TrailerError};
 }

@@ -411,9 +411,7 @@ impl SettingsStore {
     /// covers, so this must precede the saving of one. Blocks.
     pub fn sync(&self) -> Result<(), Error> {
         let mut saved = self.saved.lock();
-        let settings = self.export(u64::MAX).encode();
-        let mut bytes = [&MAGIC[..], &settings, &self.version_vector.lock().encode()].concat();
-        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        let bytes = encode(&self.export(u64::MAX), &self.version_vector.lock());
         // The file of an idle database is old enough to have rotted.
         if *saved != bytes || !self.is_intact() {
             disk_call(DiskTarget::Checkpoint, || {
@@ -450,10 +448,26 @@ pub(crate) fn verify(dir: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// The settings and the version vector in `dir`, if the file is intact. Blocks.
+#[must_use]
+pub fn load(dir: &Path) -> Option<(Settings, VersionVector)> {
+    read(&dir.join(FILE)).ok().flatten()
+}
+
+/// Writes the file for a database whose earlier leaders are unknown.
+pub(crate) fn create(dir: &Path, settings: &Settings) -> Result<(), Error> {
+    write_durably(dir, FILE, &encode(settings, &VersionVector::default()))
+}
+
+fn encode(settings: &Settings, vector: &VersionVector) -> Vec<u8> {
+    let mut bytes = [&MAGIC[..], &settings.encode(), &vector.encode()].concat();
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    bytes
+}
+
 /// Whether the file in `dir` is intact, and shows commits but no cluster version.
 pub(crate) fn lacks_cluster_version(dir: &Path) -> bool {
-    let saved = read(&dir.join(FILE)).ok().flatten();
-    saved.is_some_and(|(it, _)| it.last_commit.0 > 0 && it.cluster_version.is_none())
+    load(dir).is_some_and(|(it, _)| it.last_commit.0 > 0 && it.cluster_version.is_none())
 }
 
 fn read(path: &Path) -> Result<Option<(Settings, VersionVector)>, Error> {

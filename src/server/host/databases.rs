@@ -5,6 +5,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod decoders;
+mod recover;
 mod service;
 pub(crate) mod top;
 
@@ -30,8 +31,10 @@ use crate::record::{DatabaseId, DatabaseRecord};
 use crate::recovery::restorer::Restorer;
 use crate::statistics::{StatisticsAction, StatisticsScope};
 use admin::DatabasesAdmin;
+use recover::Recoverer;
 use top::{ClusterStatistics, Gatherer};
 use wallaby_api::databases::DatabasesSummary;
+use wallaby_api::recover::{Plan, RecoverRequest};
 use wallaby_api::scrub::ScrubReport;
 use wallaby_replica::Database;
 use wallaby_runtime::health::report::ClusterHealth;
@@ -52,7 +55,8 @@ pub struct Databases {
     gatherer: Arc<Gatherer>,
     local_scrub: Arc<LocalScrub>,
     reviewer: Arc<Reviewer>,
-    admin: DatabasesAdmin,
+    admin: Arc<DatabasesAdmin>,
+    recoverer: Recoverer,
     restorer: Arc<Restorer>,
     tasks: Tasks,
     /// These outlast the other tasks, because the groups need them while they hand over.
@@ -83,7 +87,7 @@ impl Databases {
 
     /// The operations of operators.
     #[must_use]
-    pub const fn admin(&self) -> &DatabasesAdmin {
+    pub fn admin(&self) -> &DatabasesAdmin {
         &self.admin
     }
 
@@ -286,6 +290,11 @@ impl Databases {
         point: RestorePoint,
     ) -> BoxFuture<'a, Result<(GroupId, u64)>> {
         Box::pin(self.restorer.restore(name, point))
+    }
+
+    /// Plans the recovery of all databases that need one, or performs that of one database.
+    pub fn recover<'a>(&'a self, request: &'a RecoverRequest) -> BoxFuture<'a, Result<Plan>> {
+        Box::pin(self.recoverer.serve(request))
     }
 
     /// Verifies all replicas of one database, and waits for their repair.

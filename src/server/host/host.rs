@@ -12,6 +12,7 @@ use crate::config::HostConfig;
 use crate::databases::Databases;
 use crate::disk_watch::DiskWatch;
 use crate::listen::listen;
+use crate::recovery::refounding;
 use crate::registry::{Registry, open_or_rebuild};
 use crate::sizing::HostBudgets;
 use wallaby_pages::{SpillOptions, Tenant};
@@ -58,15 +59,30 @@ impl Host {
     /// # Errors
     ///
     /// [`Error`] describes the problem with the configuration or the directory, and the remedy.
-    pub fn open(config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
+    pub fn open(mut config: HostConfig) -> BoxFuture<'static, Result<Self, Error>> {
         Box::pin(async move {
             wallaby_replica::take_data_dir(&config.node, &config.database)?;
             wallaby_replica::record_auth(&config.database, config.credential_store.is_some())?;
             configure_sqlite(&config)?;
-            let config = Arc::new(config);
-            // A rebuilt node has a new id, so it needs a new endpoint too.
-            open_or_rebuild(&config.node, &config.database, || Self::start(&config)).await
+            refounding::resume(&mut config).await?;
+            let is_ordered = refounding::is_ordered(&config);
+            match Self::start_or_rebuild(config.clone()).await {
+                // No operator has to remove a file before the node starts again.
+                Err(error @ Error::Configuration(_)) if is_ordered => {
+                    tracing::error!(%error, "cancelling the recovery");
+                    refounding::cancel(&config.database.data_dir)?;
+                    config.database.recovery = None;
+                    Self::start_or_rebuild(config).await
+                }
+                started => started,
+            }
         })
+    }
+
+    async fn start_or_rebuild(config: HostConfig) -> Result<Self, Error> {
+        let config = Arc::new(config);
+        // A rebuilt node has a new id, so it needs a new endpoint too.
+        open_or_rebuild(&config.node, &config.database, || Self::start(&config)).await
     }
 
     async fn start(config: &Arc<HostConfig>) -> Result<Self, Error> {
@@ -183,6 +199,17 @@ impl Host {
         drop(self.default.failure().wait_for(Option::is_some).await);
     }
 
+    /// Waits until a recovery needs the process to close the host, and to start anew.
+    pub async fn wait_restart(&self) {
+        self.resources.health.wait_restart().await;
+    }
+
+    /// Whether [`Self::wait_restart`] has returned.
+    #[must_use]
+    pub fn is_restarting(&self) -> bool {
+        self.resources.health.is_restarting()
+    }
+
     /// Extends the panic hook of the process, so that a panic on any thread shows in the node's
     /// health. A program that runs one node should call this once.
     pub fn watch_panics(&self) {
@@ -221,7 +248,9 @@ impl Host {
     pub fn close_by(&self, deadline: Instant) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let half = || deadline.saturating_duration_since(Instant::now()) / 2;
-            let leaves = self.config.database.leaves_on_close && self.drain_self(half()).await;
+            let leaves = self.config.database.leaves_on_close
+                && !self.is_restarting()
+                && self.drain_self(half()).await;
             self.databases.close(Instant::now() + half()).await;
             // The other databases need the endpoint, which closes with the default one.
             let default = self.registry.slot(GroupId::DEFAULT);

@@ -52,6 +52,7 @@ mod disk_watch;
 mod error;
 mod groups;
 mod health;
+mod history;
 mod host;
 mod lifecycle;
 mod listen;
@@ -73,13 +74,14 @@ pub use databases::decoders::DECODERS;
 pub use databases::top::ClusterStatistics;
 pub use databases::{Databases, Location};
 pub use error::DatabaseError;
+pub use history::Commit;
 pub use host::Host;
 pub use lifecycle::open_replica::{DatabaseGuard, Occupant};
 pub use maintenance::scrub::ScrubTarget;
 pub use operations::{
-    ArchiveView, ArchivedCopy, Commit, Download, Downloaded, Jobs, Operations, ReviewRequest,
+    ArchiveView, ArchivedCopy, Download, Downloaded, Jobs, Operations, ReviewRequest,
 };
-pub use peers::messages::{RecoverFrom, RestorePoint};
+pub use peers::messages::RestorePoint;
 pub use record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState};
 pub use sizing::size_for_named;
 pub use statistics::{StatisticsAction, StatisticsOrder, StatisticsScope};

@@ -1,20 +1,21 @@
 //! What the host needs from the archive and the background jobs, which are built on top of it.
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 use crate::catalog::Catalog;
 use crate::error::DatabaseError;
+use crate::history::Commit;
 use crate::record::{DatabaseId, DatabaseName};
 use wallaby_replica::Database;
+use wallaby_replica::rebuild::FileState;
 use wallaby_transport::BoxFuture;
 use wallaby_transport::GroupId;
-use wallaby_wal::{ClusterId, CommitTime, DatabaseHash, Position};
+use wallaby_wal::CommitTime;
 
 /// The archive of the named databases and of their catalog. No method may block.
 pub trait Operations: Debug + Send + Sync {
@@ -27,6 +28,9 @@ pub trait Operations: Debug + Send + Sync {
         &self,
         request: Download,
     ) -> BoxFuture<'_, Result<Option<Downloaded>, DatabaseError>>;
+
+    /// Restores the newest state of the default database into a file, without asking a leader.
+    fn download_default(&self, path: PathBuf) -> BoxFuture<'_, Result<FileState, DatabaseError>>;
 
     /// Waits until the archive has all commits of the default database, which has no [`Jobs`].
     fn drain_default(&self) -> BoxFuture<'_, Result<(), DatabaseError>>;
@@ -49,10 +53,11 @@ pub trait Operations: Debug + Send + Sync {
     -> BoxFuture<'_, Result<Option<DatabaseName>, DatabaseError>>;
 
     /// Describes the state that a restore from the cluster's own archive would return, and looks
-    /// for the commits `sought` in its history. Returns `None` if nothing is archived.
+    /// for the commits `sought` in its history. A `source` of `None` is the default database.
+    /// Returns `None` if nothing is archived.
     fn examine(
         &self,
-        uuid: DatabaseId,
+        source: Option<DatabaseId>,
         sought: Vec<Commit>,
     ) -> BoxFuture<'_, Result<Option<ArchivedCopy>, DatabaseError>>;
 
@@ -125,72 +130,17 @@ pub struct ReviewRequest {
     pub selects: bool,
 }
 
-/// Identifies a commit and the state after it, in a replica and in the archive alike.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
-pub struct Commit {
-    group: GroupId,
-    term: u64,
-    leader: u64,
-    index: u64,
-    hash: u128,
-}
-
-impl Commit {
-    /// The commit at `position` in the log of `group`, after which the database has `hash`.
-    #[must_use]
-    pub const fn new(group: ClusterId, position: Position, hash: DatabaseHash) -> Self {
-        Self {
-            group: GroupId(group.0),
-            term: position.term,
-            leader: position.node,
-            index: position.index,
-            hash: hash.0,
-        }
-    }
-
-    /// The group whose log has the commit.
-    #[must_use]
-    pub const fn group(self) -> GroupId {
-        self.group
-    }
-
-    /// How far a log reaches that ends with this commit.
-    pub(crate) const fn reach(self) -> wallaby_replica::Reach {
-        wallaby_replica::Reach::of_log(self.index, Some(self.hash))
-    }
-
-    /// The index in that log.
-    #[must_use]
-    pub const fn index(self) -> u64 {
-        self.index
-    }
-
-    pub(crate) fn has_later_leader_than(self, other: Self) -> bool {
-        self.group == other.group && (self.term, self.leader) > (other.term, other.leader)
-    }
-}
-
-impl fmt::Display for Commit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let hash = self.hash >> 96;
-        write!(
-            f,
-            "commit {} (term {}, hash {hash:08x})",
-            self.index, self.term
-        )
-    }
-}
-
 /// The result of [`Operations::examine`].
 #[derive(Clone, Debug)]
 pub struct ArchivedCopy {
-    /// The number of the timeline.
-    pub timeline: u64,
     /// The last commit.
     pub end: Commit,
     /// The timestamp of that commit.
     pub time: CommitTime,
-    /// The sought commits that the timeline or its ancestors have.
+    /// For the default database: the group of the catalog.
+    pub catalog: Option<GroupId>,
+    /// The commits of the timeline or its ancestors that have the hash of a sought one, and at
+    /// least its index.
     pub found: Vec<Commit>,
     /// The groups of sought commits that were bootstrapped to continue the timeline from its end.
     pub successors: Vec<GroupId>,

@@ -391,7 +391,7 @@ impl DatabaseRecord {
     /// Leaves the database without a group until an operator recovers it.
     pub(crate) fn await_operator(&mut self) {
         self.source = Some(Source::Undecided);
-        self.failure = Some("the catalog was recovered; use `wallaby database recover`".into());
+        self.failure = Some("the catalog was recovered; run `wallaby recover`".into());
     }
 
     /// Deletes the database for good.

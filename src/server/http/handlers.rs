@@ -17,6 +17,7 @@ pub(crate) mod queue;
 pub(crate) mod queued;
 pub(crate) mod queues;
 pub(crate) mod readiness;
+pub(crate) mod recover;
 pub(crate) mod removal;
 pub(crate) mod scrub;
 pub(crate) mod statements;

@@ -26,6 +26,7 @@ use archives::Archives;
 pub use archives::SourceArchive;
 use jobs::ReplicaJobs;
 use wallaby_replica::Database;
+use wallaby_replica::rebuild::FileState;
 use wallaby_runtime::memory::MemoryLimit;
 use wallaby_runtime::requests::RequestError;
 use wallaby_transport::GroupId;
@@ -172,6 +173,14 @@ impl Operations for DatabaseOperations {
         })
     }
 
+    fn download_default(&self, path: PathBuf) -> BoxFuture<'_, Result<FileState, DatabaseError>> {
+        let mut progress = self.default.get().map(|it| it.restoring().track_download());
+        Box::pin(self.run(&self.limits.downloads, move |archives| {
+            let mut report = |step: &str| progress.iter_mut().for_each(|report| report(step));
+            archives.download_default(&path, &mut report)
+        }))
+    }
+
     fn drain_default(&self) -> BoxFuture<'_, Result<(), DatabaseError>> {
         Box::pin(self.await_default(timestamp::now()))
     }
@@ -202,11 +211,11 @@ impl Operations for DatabaseOperations {
 
     fn examine(
         &self,
-        uuid: DatabaseId,
+        source: Option<DatabaseId>,
         sought: Vec<Commit>,
     ) -> BoxFuture<'_, Result<Option<ArchivedCopy>, DatabaseError>> {
         Box::pin(self.run(&self.limits.small, move |archives| {
-            archives.examine(uuid, &sought)
+            archives.examine(source, &sought)
         }))
     }
 

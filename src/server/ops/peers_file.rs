@@ -67,7 +67,11 @@ pub fn read(data_dir: &Path) -> Result<Option<Recovery>, PeersFileError> {
         _ => {}
     }
     match read_members(&file) {
-        Ok(members) => Ok(Some(Recovery { members, file })),
+        Ok(members) => Ok(Some(Recovery {
+            members,
+            joining: Vec::new(),
+            file,
+        })),
         Err(kind) => Err(PeersFileError { file, kind }),
     }
 }

@@ -18,6 +18,8 @@ pub struct Restored {
     pub timeline: TimelineId,
     /// The last Raft index included.
     pub index: u64,
+    /// The last commit included, if there is one.
+    pub commit: Option<wallaby_wal::Position>,
     /// The time of the last commit included.
     pub time: CommitTime,
     /// The database hash, which matches the one that the cluster recorded.
@@ -87,6 +89,7 @@ pub fn restore(
     Ok(Restored {
         timeline: timeline.id(),
         index,
+        commit: state.data(),
         time: state.time,
         hash,
         settings: state.settings,

@@ -235,7 +235,7 @@ impl fmt::Display for Timeline {
             let reason = match record.reason {
                 Reason::New => "for a new database",
                 Reason::Restore => "after a restore",
-                Reason::Recovery => "after peers.json recovery",
+                Reason::Recovery => "after a recovery of the quorum",
                 Reason::Divergence => "after a divergence",
                 Reason::Gap => "after a gap",
             };

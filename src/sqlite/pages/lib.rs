@@ -74,7 +74,7 @@ pub use resources::spill::{SpillFile, SpillOptions, SpillUsage};
 pub use resources::spooled_bytes::SpooledBytes;
 pub use resources::tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant};
 pub use startup::genesis::{AutoVacuum, create, genesis_page, is_remnant};
-pub use startup::install::Installation;
+pub use startup::install::{Installation, hashes_of};
 pub use startup::redo::Redo;
 pub use startup::salvage::Salvage;
 pub use startup::start_lock::StartLock;

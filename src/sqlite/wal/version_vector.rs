@@ -25,7 +25,8 @@ impl VersionVector {
         self.record_of(header.process(), base, index);
     }
 
-    fn record_of(&mut self, process: u32, base: u64, index: u64) {
+    /// Records that `process` has made the commit at `index`, on top of the one at `base`.
+    pub fn record_of(&mut self, process: u32, base: u64, index: u64) {
         // A salvaged WAL does not name the leaders of its commits.
         if base > self.newest() {
             self.horizon = self.horizon.max(base);

@@ -111,13 +111,6 @@ pub struct Undo {
     pub position: String,
 }
 
-/// The response of `NAME/recover`.
-#[derive(Debug, Deserialize, Serialize)]
-pub struct Recovered {
-    /// What was done, or `None` if the request had `if_needed` and the database has a quorum.
-    pub message: Option<String>,
-}
-
 /// The state of the named databases. Its size does not depend on their number.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct DatabasesSummary {

@@ -16,6 +16,7 @@
 //! | [`init`] | `POST /init`, and its request |
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
+//! | [`recover`] | `POST /recover`, and its request |
 //! | [`scrub`] | `POST /scrub` |
 //! | [`statistics`] | `GET /statistics` and `DELETE /statistics` |
 
@@ -25,5 +26,6 @@ pub mod health;
 pub mod init;
 pub mod members;
 pub mod mounts;
+pub mod recover;
 pub mod scrub;
 pub mod statistics;

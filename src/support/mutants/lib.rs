@@ -169,6 +169,10 @@ pub enum Bug {
     PurgedHistoryTrusted,
     /// A leader that does not respond to the comparison of histories is followed.
     SilentLeaderTrusted,
+    /// A recovery takes the copy with the higher index, if it has forgotten the other's commit.
+    ForgottenCommitTrusted,
+    /// A recovery compares the index of a database file, which is only a lower bound.
+    FileRankedByIndex,
     /// A replica that an open peer awaits may not exceed the limit, so full nodes deadlock.
     ReserveWithheld,
     /// A replica that fails while it closes counts as clean.
@@ -179,7 +183,7 @@ pub enum Bug {
 
 impl Bug {
     /// Every bug, in declaration order.
-    pub const ALL: [Self; 75] = [
+    pub const ALL: [Self; 77] = [
         Self::AckBeforeSync,
         Self::AckBeforeWrite,
         Self::VoteNotSynced,
@@ -252,6 +256,8 @@ impl Bug {
         Self::CommitHintIgnored,
         Self::PurgedHistoryTrusted,
         Self::SilentLeaderTrusted,
+        Self::ForgottenCommitTrusted,
+        Self::FileRankedByIndex,
         Self::ReserveWithheld,
         Self::FailedCloseIgnored,
         Self::FailedReplicaTrusted,
@@ -338,6 +344,9 @@ impl Bug {
             Self::UnarchivedCommitsIgnored => ("wallaby_host", "archive_must_have_the_due"),
             Self::ReserveWithheld | Self::FailedCloseIgnored | Self::FailedReplicaTrusted => {
                 ("wallaby_host", "model_keeps_its_invariants")
+            }
+            Self::ForgottenCommitTrusted | Self::FileRankedByIndex => {
+                ("wallaby_host", "copy_that_is_ahead_has_every")
             }
             Self::DiskProblemIgnored => ("nightly", "drill::promises_hold_with_hung_disk"),
             Self::CommitHintIgnored => ("process", "killed_node_keeps_its_only_newer_commit"),

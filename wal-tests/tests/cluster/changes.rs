@@ -232,7 +232,11 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
             raft_addr: options.node.advertised_raft_addr().to_owned(),
             voter: true,
         }];
-        options.database.recovery = Some(Recovery { members, file });
+        options.database.recovery = Some(Recovery {
+            members,
+            joining: Vec::new(),
+            file,
+        });
         cluster.start_node(behind);
         cluster.wait_leader();
         assert_eq!(settings(&cluster, behind), expected, "after a recovery");
@@ -262,7 +266,11 @@ fn position_lost_in_recovery_is_rejected() {
             raft_addr: options.node.advertised_raft_addr().to_owned(),
             voter: true,
         }];
-        options.database.recovery = Some(Recovery { members, file });
+        options.database.recovery = Some(Recovery {
+            members,
+            joining: Vec::new(),
+            file,
+        });
         cluster.start_node(survivor);
         cluster.options(survivor).database.recovery = None;
         let recovered = now(&cluster);

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 54] = [
+const EXAMPLES: [(&str, &str); 55] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -44,6 +44,7 @@ const EXAMPLES: [(&str, &str); 54] = [
     ("archive keygen a.key", "/file"),
     ("archive identity a.key", "/identities/0"),
     ("init", "/outcome"),
+    ("recover", "/recovered"),
     ("status -wait", "/members/1/id"),
     ("archive snapshot ARCHIVE", "/snapshot"),
     ("archive acknowledge ARCHIVE", "/acknowledged"),
@@ -140,8 +141,7 @@ fn every_command_and_action_has_an_example() {
         let help = help(&[&command]);
         let arguments = help.split("\nOptions:").next().unwrap();
         let listed = ["Possible values:", "Commands:"].map(|it| listed(arguments, it));
-        // `database recover` needs a lost quorum; `databases::commands` checks its JSON.
-        for action in listed.concat().into_iter().filter(|it| it != "recover") {
+        for action in listed.concat() {
             let has_example = examples
                 .iter()
                 .any(|words| words.contains(&action.as_str()));

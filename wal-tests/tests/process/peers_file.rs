@@ -140,8 +140,12 @@ fn recovery_beside_a_running_quorum_is_reported_on_both_sides() {
     cluster.wait_leader();
     write_peers_file(&cluster, 0, &peers(&cluster, &[0]));
     cluster.start_node(0);
-    cluster.wait_problem(0, "split_brain", &["peers.json", "directories aside"]);
-    cluster.wait_problem(1, "unreachable", &["node1", "peers.json", "critical"]);
+    cluster.wait_problem(
+        0,
+        "split_brain",
+        &["was recovered from", "directories aside"],
+    );
+    cluster.wait_problem(1, "unreachable", &["node1", "in a recovery", "critical"]);
     write(&cluster, 1, 5..10);
 
     cluster.kill(0);

@@ -15,6 +15,8 @@ mod names;
 #[cfg(target_os = "linux")]
 mod old_snapshots;
 mod random;
+#[cfg(target_os = "linux")]
+mod recover;
 mod runbook;
 mod settings;
 #[cfg(target_os = "linux")]

@@ -45,7 +45,9 @@ use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::apply::members::is_fully_joined;
 use wallaby_store::data_dir::REJOINED;
 use wallaby_store::data_dir::identity::write_durably;
-use wallaby_transport::{Endpoint, Peer};
+use wallaby_store::recovery::rebuild;
+use wallaby_transport::{Endpoint, Peer, TransportError};
+use wallaby_wal::ClusterId;
 
 /// This node's status in its local copy of the membership.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -353,6 +355,14 @@ impl Joiner {
                     self.membership.clear_rejections();
                     return Ok(reply);
                 }
+                Err(CallError::Transport(TransportError::Rejected {
+                    cluster: Some(successor),
+                    is_replaced: true,
+                    ..
+                })) if self.membership_state() == (MembershipState::Absent { is_empty: true }) => {
+                    self.follow(successor).await;
+                    return Err(JoinFailure::NoLeader);
+                }
                 Err(error) if matches!(failure, JoinFailure::NoLeader) => {
                     tracing::debug!(addr, %error, "join request failed");
                 }
@@ -360,6 +370,15 @@ impl Joiner {
             }
         }
         Err(failure)
+    }
+
+    /// Moves to the cluster that has replaced this node's. A node without data has nothing to lose.
+    async fn follow(&self, successor: ClusterId) {
+        let dir = self.options.data_dir.clone();
+        match blocking(move || rebuild::follow(&dir, successor)).await {
+            Ok(()) => self.health.host.restart("the cluster has been recovered"),
+            Err(error) => tracing::warn!(%error, "cannot join the recovered cluster yet"),
+        }
     }
 
     /// Sends one request, unless this node would expose the data of a cluster that has users.

@@ -2,7 +2,8 @@
 //!
 //! A wiped node keeps its name, but has a new Raft ID. The members notice this when the node asks
 //! to join, or responds at its old address. The wiped node has no membership from which to count
-//! the voters, so it reports the problem that a member has reported.
+//! the voters, so it reports the problem that a member has reported. If no member is left, the
+//! nodes that have lost their logs count each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +13,14 @@ use futures_util::future::join_all;
 use crate::consensus::Consensus;
 use crate::members::progress::{MembersProgress, ProgressRequest};
 use crate::peers::wire::Greeting;
+use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::peers::call::call;
+use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
+use wallaby_store::recovery::rebuild;
+use wallaby_store::repair::AppliedIndexRequest;
 use wallaby_transport::{Endpoint, Peer, TransportError};
 
 /// Records that the node `raft_id` is running under `name`. Any unreachable member with the same
@@ -35,11 +40,40 @@ pub(crate) async fn watch(
     progress: Arc<MembersProgress>,
     endpoint: Endpoint,
     health: Arc<Health>,
+    options: Arc<DatabaseConfig>,
 ) {
     loop {
         Timer::Health.wait().await;
-        check(&consensus, &progress, &endpoint, &health).await;
+        if !consensus.known_members().is_empty() {
+            check(&consensus, &progress, &endpoint, &health).await;
+        } else if have_most_lost_their_logs(&consensus, &endpoint, &options).await {
+            let cause = "The quorum is lost, because too many voters have lost their logs.";
+            let remedy = "Empty no data directory. Start all nodes, and run `wallaby recover`.";
+            let problem = Problem::critical(cause, remedy);
+            health.reported.set(Check::Leader, Some(problem));
+        }
     }
+}
+
+/// Whether this node awaits a rebuild, and at least half of the nodes that it knows have no data.
+async fn have_most_lost_their_logs(
+    consensus: &Consensus,
+    endpoint: &Endpoint,
+    options: &DatabaseConfig,
+) -> bool {
+    let dir = options.data_dir.clone();
+    if blocking(move || rebuild::quarantine(&dir)).await.is_none() {
+        return false;
+    }
+    let own = &consensus.member().raft_addr;
+    let others = options.join.iter().filter(|addr| *addr != own);
+    let is_empty = others.map(|addr| async move {
+        let applied = call(&endpoint.peer(addr, None), &AppliedIndexRequest, TIMEOUT).await;
+        matches!(applied, Ok(0))
+    });
+    let is_empty = join_all(is_empty).await;
+    let empty = is_empty.iter().filter(|is_empty| **is_empty).count();
+    empty > 0 && 2 * (empty + 1) > is_empty.len()
 }
 
 async fn check(
@@ -49,9 +83,6 @@ async fn check(
     health: &Health,
 ) {
     let members = consensus.known_members();
-    if members.is_empty() && problem(consensus, progress).is_none() {
-        return;
-    }
     // A rejected connection does not prove that the member was wiped, because intact members may
     // have exchanged addresses. `identify` therefore asks the node at that address for its name and
     // Raft ID.
@@ -89,12 +120,6 @@ async fn identify(consensus: &Consensus, progress: &MembersProgress, peer: Peer)
 /// their data, so that no leader can be elected.
 pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Problem> {
     let members = consensus.known_members();
-    if members.is_empty() {
-        return progress
-            .remains
-            .problem()
-            .filter(|_| progress.remains.lacks_majority());
-    }
     let voters = || members.iter().filter(|member| member.voter);
     let wiped = voters().filter(|voter| progress.health(voter.raft_id).is_wiped);
     let mut names: Vec<&str> = wiped.map(|voter| voter.name.as_str()).collect();
@@ -103,9 +128,6 @@ pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Prob
     if lost == 0 || 2 * lost < total || members.iter().any(|member| member.leader) {
         return None;
     }
-    if let Some(problem) = progress.remains.problem() {
-        return Some(problem);
-    }
     names.sort_unstable();
     let names = names.join(", ");
     Some(Problem::critical(
@@ -113,10 +135,26 @@ pub fn problem(consensus: &Consensus, progress: &MembersProgress) -> Option<Prob
             "The quorum is lost: {lost} of the {total} voters ({names}) restarted without their \
              data, and cannot rejoin without a leader."
         ),
-        "If their data directories still exist, start them on those. Otherwise stop all nodes, \
-         start those that have data with a raft/peers.json that lists only them, and then start \
-         the others with newly emptied data directories. See: wallaby help cluster",
+        format!(
+            "If their data directories still exist, start them on those. Otherwise run {}.",
+            recover_command(consensus, progress)
+        ),
     ))
+}
+
+/// The command that recovers the cluster if the members that do not respond are lost.
+pub fn recover_command(consensus: &Consensus, progress: &MembersProgress) -> String {
+    let mut silent = consensus.known_members();
+    silent.retain(|member| {
+        let peer = progress.health(member.raft_id);
+        peer.is_unreachable && !peer.is_wiped
+    });
+    let mut names = Vec::from_iter(silent.into_iter().map(|member| member.name));
+    names.sort_unstable();
+    if names.is_empty() {
+        return "`wallaby recover`".to_owned();
+    }
+    format!("`wallaby recover --lost {}`", names.join(","))
 }
 
 /// Copies the `Check::Leader` problem from the health report of `peer`. Does so only if this node

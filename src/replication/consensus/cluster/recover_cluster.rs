@@ -1,7 +1,7 @@
 //! Recovers a cluster from its surviving nodes, as listed in `peers.json`.
 //!
-//! The operator places the same file on every surviving node after the quorum is permanently lost,
-//! or after all addresses have changed at once.
+//! The operator places the same file on every surviving node if a node cannot start, or after all
+//! addresses have changed at once. `wallaby recover` uses the same mechanism for one node.
 //!
 //! The listed nodes form **a new cluster with the same history**. The new cluster id is derived
 //! from the old id and the file's content, and the entries keep their log ids. Changing only the
@@ -9,7 +9,7 @@
 //! could win votes from recovered nodes, and could overwrite their entries. With a new cluster id,
 //! the handshake rejects such a node, and also a node with a different file, whose derived id
 //! differs. An unlisted node that returns must therefore join with an empty data directory,
-//! unless it awaits a rebuild and is given the file too.
+//! unless it awaits a rebuild.
 //!
 //! Each node applies the same transformation to its own log, so logs of different lengths still
 //! agree at every index that they share:
@@ -43,10 +43,9 @@ pub use switch::recovered_from;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::path::Path;
 
 use openraft::EntryPayload;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use error::RecoveryError;
 use switch::Switch;
@@ -79,8 +78,9 @@ pub async fn recover_from_peers_file(
     let invalid = |error: RecoveryError| configuration_error(&recovery, &error);
     let dir = options.data_dir.clone();
     match check_peers(&recovery, &identity.name, node) {
+        // The node will find the recovered cluster by itself.
         Err(RecoveryError::NotListed(_)) if rebuild::quarantine(&dir).is_some() => {
-            return blocking(move || leave_cluster(&dir, identity, &recovery)).await;
+            return rename(&recovery).map(|()| identity);
         }
         checked => checked.map_err(invalid)?,
     }
@@ -127,19 +127,6 @@ fn recover_files(
     Ok((recovered?, identity))
 }
 
-/// Lets a node that awaits its rebuild join the recovered cluster. Emptying its directory instead
-/// would destroy its copies of the named databases.
-fn leave_cluster(
-    dir: &Path,
-    mut identity: Identity,
-    recovery: &Recovery,
-) -> Result<Identity, Error> {
-    rebuild::discard_log(dir)?;
-    identity.cluster = None;
-    identity.save(dir)?;
-    rename(recovery).map(|()| identity)
-}
-
 /// Gives the recovered files the listed members and a new cluster id, unless they have both.
 async fn switch_members(
     node: &NodeConfig,
@@ -152,7 +139,12 @@ async fn switch_members(
     let invalid = |error: RecoveryError| configuration_error(recovery, &error);
     reconcile(recovered.log.clone(), recovered.fence.last_applied).await?;
     let memberships = memberships(&recovered).await?;
-    let members = resolve_members(recovery, &memberships, &identity, node).map_err(invalid)?;
+    // A node that is listed alone needs only a database. It may have a new Raft ID, or a checkpoint
+    // from before it became a member.
+    let is_alone = recovery.members.len() == 1 && recovered.hashes.is_some();
+    let own = is_alone.then(|| identity.member(node, options));
+    let members =
+        resolve_members(recovery, &memberships, &identity, node, own.as_ref()).map_err(invalid)?;
     if memberships
         .last()
         .is_some_and(|last| is_same(last, &members, recovery))
@@ -230,6 +222,7 @@ fn resolve_members(
     known: &[Membership],
     own: &Identity,
     node: &NodeConfig,
+    fallback: Option<&Member>,
 ) -> Result<BTreeMap<u64, Member>, RecoveryError> {
     let mut members = BTreeMap::new();
     for named in &recovery.members {
@@ -238,11 +231,7 @@ fn resolve_members(
                 .iter()
                 .rev()
                 .find_map(|config| config.get_node(&own.raft_id));
-            // A node that has lost its log has a new Raft id, which no other node could know.
-            let former = find(known, &own.name)
-                .ok()
-                .filter(|_| recovery.members.len() == 1);
-            let me = me.cloned().or(former.map(|(_, member)| member));
+            let me = me.or(fallback).cloned();
             let mut me = me.ok_or(RecoveryError::NeverMember)?;
             me.http_addr.clone_from(&node.http_adv_addr);
             (own.raft_id, me)
@@ -256,6 +245,16 @@ fn resolve_members(
             Role::Replica
         };
         members.insert(id, member);
+    }
+    for named in &recovery.joining {
+        let member = Member {
+            name: named.name.clone(),
+            raft_addr: named.raft_addr.clone(),
+            http_addr: named.raft_addr.clone(),
+            role: Role::Replica,
+        };
+        // No node has this ID. The real one replaces it, as a wiped node does.
+        members.insert(xxh3_64(named.name.as_bytes()) | 1, member);
     }
     Ok(members)
 }

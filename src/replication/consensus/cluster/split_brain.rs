@@ -52,8 +52,8 @@ pub(crate) fn replacement_message(dial: &MisdirectedDial) -> String {
     format!(
         "this node has no data, but the running cluster {cluster} has a member at its address, so \
          it does not start a second cluster. To replace that member, start the node with --join \
-         {addr}. If a majority of the voters has no data, the quorum is lost, and the others need \
-         a peers.json (wallaby help cluster). To start a new cluster, first stop all nodes of the \
+         {addr}. If a majority of the voters has no data, the quorum is lost; then run \
+         `wallaby recover`. To start a new cluster, first stop all nodes of the \
          old one, then empty this node's data directory"
     )
 }
@@ -109,7 +109,7 @@ fn problem(dial: &MisdirectedDial) -> Problem {
     Problem::critical(cause, remedy)
 }
 
-const RECOVERY_REMEDY: &str = "This cluster was recovered from that one with peers.json, but that \
+const RECOVERY_REMEDY: &str = "This cluster was recovered from that one, but that \
     one has a quorum. Decide which data to keep. Stop the nodes that have the other data, move \
     their data directories aside, and start them with --join.";
 const REMEDY: &str = "If this node only reuses the address of a former member, its data is intact: \

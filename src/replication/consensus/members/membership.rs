@@ -593,6 +593,8 @@ impl Membership {
             );
             let is_replaced = replies.is_replaced || members.is_replaced;
             match replies.cluster() {
+                // A node without data follows the cluster that has replaced its own; see `join`.
+                _ if is_replaced && member_addrs.is_empty() => return,
                 // The node of the other cluster is at the address of one of this cluster's members,
                 // so `--join` is correct and that node is misconfigured. Only warn; see
                 // `split_brain`.

@@ -12,7 +12,6 @@ use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::remains::Survey;
 use crate::consensus::Consensus;
 use crate::leadership::successor::Candidate;
 use crate::peers::transfers::Transfers;
@@ -86,8 +85,6 @@ struct PolledProgress {
 
 /// The last reports of the other members, by Raft ID, and the source of this node's own.
 pub struct MembersProgress {
-    /// The copies of the database that survive on each node, collected while there is no leader.
-    pub remains: Survey,
     polled: Mutex<BTreeMap<u64, PolledProgress>>,
     polled_at: Mutex<Instant>,
     reports: Mutex<BTreeMap<u64, PeerHealth>>,
@@ -108,7 +105,6 @@ impl MembersProgress {
         transfers: &Arc<Transfers>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            remains: Survey::default(),
             polled: Mutex::default(),
             polled_at: Mutex::new(Instant::now()),
             reports: Mutex::default(),

@@ -12,8 +12,14 @@ pub(super) fn has_quorum(members: &[MemberStatus], is_unreachable: impl Fn(u64) 
     2 * reachable.count() > voters().count()
 }
 
-/// The problem of a node without a leader, or of a leader that has lost its quorum.
-pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) -> Option<Problem> {
+/// The problem of a node without a leader, or of a leader that has lost its quorum. `recover` is
+/// the command for a recovery.
+pub(super) fn leader(
+    members: &[MemberStatus],
+    own_id: u64,
+    has_quorum: bool,
+    recover: &str,
+) -> Option<Problem> {
     let message = match members.iter().find(|member| member.leader) {
         None => "The node has no leader, so it cannot accept writes.",
         Some(leader) if leader.raft_id == own_id && !has_quorum => {
@@ -27,8 +33,7 @@ pub(super) fn leader(members: &[MemberStatus], own_id: u64, has_quorum: bool) ->
         message,
         format!(
             "{quorum} of the {voters} voters must run and reach each other at their Raft \
-             addresses. If a majority is lost permanently, recover with peers.json; see: wallaby \
-             help cluster"
+             addresses. If a majority is lost for good, and not merely cut off, run {recover}."
         ),
     ))
 }
@@ -40,8 +45,7 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
         return Some(Problem::warning(
             format!("Node {name} has restarted without its data, and has not rejoined yet."),
             "A node with --join rejoins once the cluster has a leader, for which a majority of the \
-             voters must run with their data. If that is impossible, recover with peers.json; \
-             see: wallaby help cluster",
+             voters must run with their data. If that is impossible, run `wallaby recover`.",
         ));
     }
     if peer.is_closed {
@@ -57,7 +61,7 @@ pub(super) fn rejected(member: &MemberStatus, peer: &PeerHealth) -> Option<Probl
     {
         return Some(Problem::critical(
             format!(
-                "Node {name} has formed another cluster with peers.json. Clients may be writing \
+                "Node {name} has formed another cluster in a recovery. Clients may be writing \
                  to both clusters."
             ),
             "Decide which data to keep. Stop the nodes that have the other data, move their \
@@ -79,6 +83,7 @@ pub(super) fn unreachable(
     member: &MemberStatus,
     progress: Option<&Progress>,
     has_quorum: bool,
+    recover: &str,
 ) -> Problem {
     let MemberStatus {
         name, raft_addr, ..
@@ -89,7 +94,7 @@ pub(super) fn unreachable(
     let remedy = if has_quorum {
         format!("run: wallaby members remove {name}")
     } else {
-        "see: wallaby help cluster".to_owned()
+        format!("and not merely cut off, run {recover}.")
     };
     Problem::warning(
         format!(
@@ -131,8 +136,8 @@ mod tests {
         });
         for (down, is_available) in [(&[][..], true), (&[3, 4], true), (&[2, 3], false)] {
             let has_quorum = has_quorum(&members, |id| down.contains(&id));
-            assert_eq!(leader(&members, 1, has_quorum).is_none(), is_available);
-            let problem = format!("{:?}", unreachable(&members[2], None, has_quorum));
+            assert_eq!(leader(&members, 1, has_quorum, "").is_none(), is_available);
+            let problem = format!("{:?}", unreachable(&members[2], None, has_quorum, ""));
             assert_eq!(problem.contains("members remove"), is_available);
         }
     }

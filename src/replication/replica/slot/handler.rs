@@ -21,7 +21,6 @@ use crate::instance::active_requests::report_active_requests;
 use wallaby_consensus::cluster::join_auth::HasUsersRequest;
 use wallaby_consensus::cluster::lost_quorum;
 use wallaby_consensus::cluster::recent::{SamplesRequest, serve_events};
-use wallaby_consensus::cluster::remains::RemainsRequest;
 use wallaby_consensus::leadership::resignation::{LatestSync, SyncTimeRequest};
 use wallaby_consensus::members::match_index;
 use wallaby_consensus::members::progress::{ProgressReport, ProgressRequest};
@@ -258,10 +257,6 @@ impl PeerHandler {
                 let samples = self.0.samples.lock().clone();
                 call.serve(|SamplesRequest| ready(Ok(samples))).await
             }
-            Kind::Remains => {
-                let own = self.replica()?.group.progress.remains.own();
-                call.serve(|RemainsRequest| ready(Ok(own))).await
-            }
             Kind::LogEnd => {
                 let end = self.replica()?.group.rollback_guard.log_end();
                 call.serve(|LogEndRequest| ready(Ok(end))).await
@@ -279,7 +274,7 @@ impl PeerHandler {
                 let sync = LatestSync::of(&self.replica()?.env.health);
                 call.serve(|SyncTimeRequest| ready(Ok(sync))).await
             }
-            Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream => {
+            Kind::Append | Kind::Snapshot | Kind::Load | Kind::ForwardStream | Kind::Remains => {
                 Err(Rejection::UnknownKind)
             }
         }

@@ -4,6 +4,8 @@
 
 use std::path::PathBuf;
 
+use openraft::EntryPayload;
+
 use super::prepare::PreparedDirectory;
 use wallaby_pages::StartLock;
 use wallaby_raft_log::log::Log;
@@ -25,6 +27,26 @@ pub struct Offline {
     pub data: Option<Position>,
     /// The numbers of the corrupt pages in the database file.
     pub corrupt_pages: Vec<u32>,
+}
+
+impl Offline {
+    /// Closes the log, and returns whether the replica has a delta after `index`. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The log cannot be read.
+    pub fn close_and_check(self, index: u64) -> Result<bool, Error> {
+        let mut has_delta = self.data.is_some_and(|data| data.index > index);
+        let first = index.max(self.applied.map_or(0, |applied| applied.index)) + 1;
+        for next in first..=self.log.last().map_or(0, |last| last.index) {
+            let entries = self.log.read_blocking(next, next, 1)?;
+            has_delta |= entries.iter().any(|entry| {
+                matches!(&entry.payload, EntryPayload::Normal(payload) if !payload.is_noop())
+            });
+        }
+        self.log.close();
+        Ok(has_delta)
+    }
 }
 
 /// Runs crash recovery on the data directory of a stopped node, then releases the database. Returns

@@ -81,12 +81,15 @@ pub struct ArchiveFacts {
     pub replaced: Option<(u128, String)>,
 }
 
-/// The members of a cluster that is recovered manually, read from the operator's `peers.json`.
+/// The members of a cluster that is recovered manually, by `wallaby recover` or `peers.json`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Recovery {
     /// All members, including this node.
     pub members: Vec<RecoveryMember>,
-    /// The file that was read. It is renamed to `peers.info` when recovery is complete.
+    /// Nodes that will join without a log. Until then they count as unreachable members, so that
+    /// nothing is decided without their copies of the named databases.
+    pub joining: Vec<RecoveryMember>,
+    /// The file that was read. It gets the extension `info` when recovery is complete.
     pub file: PathBuf,
 }
 

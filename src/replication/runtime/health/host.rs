@@ -23,6 +23,7 @@ pub struct HostHealth {
     inline_read_ended: Condvar,
     downloads: Mutex<Vec<Weak<Mutex<String>>>>,
     shortest_election_timeout: Mutex<Option<Duration>>,
+    is_restarting: tokio::sync::watch::Sender<bool>,
 }
 
 /// Counts a query that runs on a worker thread of an async runtime.
@@ -32,6 +33,23 @@ impl HostHealth {
     /// Has the calling thread's later calls to the disk watched on behalf of all databases.
     pub fn attach_thread(&self) {
         self.disk_calls.attach_thread();
+    }
+
+    /// Asks the process to close its databases, and to start anew.
+    pub fn restart(&self, reason: &str) {
+        if !self.is_restarting.send_replace(true) {
+            tracing::warn!(reason, "restarting");
+        }
+    }
+
+    /// Whether [`Self::restart`] was called.
+    pub fn is_restarting(&self) -> bool {
+        *self.is_restarting.borrow()
+    }
+
+    /// Waits until [`Self::restart`] is called.
+    pub async fn wait_restart(&self) {
+        drop(self.is_restarting.subscribe().wait_for(|is| *is).await);
     }
 
     /// Lists a download from the archive until the result, which sets its progress, is dropped.

@@ -71,7 +71,7 @@ pub enum Kind {
     Samples,
     /// Asks how long the peer's latest sync took.
     SyncTime,
-    /// Asks a node without a leader how far its copy reaches.
+    /// Only release 0.5.0 sends this kind. It takes a rejection for an unknown copy.
     Remains,
     /// Asks whether the peer runs with `--auth`.
     HasUsers,

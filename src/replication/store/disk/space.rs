@@ -261,7 +261,7 @@ impl DiskSpace {
         let remedy = "Free disk space or enlarge the disk. If the database has filled it, delete \
                       rows or drop a table. The node needs no restart. A lower --log-segment \
                       shrinks the reserve on a small volume. A node that has completed a rebuild \
-                      no longer needs its corrupt-* directories.";
+                      no longer needs its corrupt-* and replaced-* directories.";
         if !self.blocked.lock().is_empty()
             || limits.free_bytes < UNOFFERED_BYTES + SMALL_WRITE_BYTES
             || (is_shared

@@ -8,7 +8,7 @@
 //! The node then receives a snapshot, except for pages that are still valid in its old database
 //! (see `old_pages`). A leader elected by the intact voters replaces the old voter with the new
 //! one. While a majority of the old voters is being rebuilt there is no leader, and all of them
-//! wait for `peers.json`. A node that knows no other member has no source to rebuild from, and
+//! wait for a recovery. A node that knows no other member has no source to rebuild from, and
 //! fails to start.
 //!
 //! Two text files in the data directory hold the state. The last line of each is the hexadecimal
@@ -21,24 +21,40 @@
 //! |           | per peer: `peer` and a Raft address |
 //!
 //! In state `moving`, the node finishes moving its files before it does anything else. A `rebuild`
-//! file with only `wanted` and a reason schedules a rebuild for the next start.
+//! file with only `wanted` and a reason schedules a rebuild for the next start. A third file,
+//! `successor`, has the ID of a cluster that a node without data is to join at its next start.
 
+mod archived;
 mod old_pages;
 
+pub use archived::{FileState, adopt_file};
 pub use old_pages::seed_spool;
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fmt, fs};
 
 use crate::data_dir::identity::{Identity, random_u64};
 use crate::data_dir::member_list::MemberList;
 use crate::data_dir::{PLAN_FILE, text_file};
 use crate::recovery::is_log_lost;
+use wallaby_pages::CheckpointRecord;
+use wallaby_raft_log::codec::decode_membership;
 use wallaby_raft_log::log::LogError;
 use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking_in_place;
+use wallaby_wal::ClusterId;
+
+/// Names the folder in the data directory where a recovery keeps the copies that it sets aside.
+#[derive(Clone, Copy, Debug, serde::Deserialize, serde::Serialize)]
+pub struct Aside(pub u64);
+
+impl fmt::Display for Aside {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "replaced-{}", self.0)
+    }
+}
 
 /// Whether a startup error means that the durable state is corrupt, rather than inaccessible.
 pub fn is_corruption(error: &Error) -> bool {
@@ -114,6 +130,73 @@ pub fn begin(
     execute(node, options, plan)
 }
 
+/// Like [`begin`], for intact files that an operator has chosen not to keep.
+///
+/// # Errors
+///
+/// `Io` if the files cannot be moved.
+pub fn set_aside(
+    node: &NodeConfig,
+    options: &mut DatabaseConfig,
+    aside: Aside,
+    peers: Vec<String>,
+) -> Result<(), Error> {
+    let (dir, mut aside) = (&options.data_dir, aside);
+    while dir.join(aside.to_string()).join("log").exists() {
+        aside.0 = aside.0.wrapping_add(1);
+    }
+    let plan = RebuildPlan {
+        raft_id: random_u64()?,
+        quarantine: aside.to_string(),
+        is_moved: false,
+        peers,
+    };
+    tracing::warn!(
+        folder = plan.quarantine,
+        "setting the database aside for a recovery"
+    );
+    plan.save(dir)?;
+    execute(node, options, plan)
+}
+
+/// Has a node without a database join `successor` at its next start. Blocks.
+///
+/// # Errors
+///
+/// `Io` if the file cannot be written.
+pub fn follow(dir: &Path, successor: ClusterId) -> Result<(), Error> {
+    text_file::save(dir, SUCCESSOR, format!("{:x}\n", successor.0))
+}
+
+fn move_to_successor(node: &NodeConfig, dir: &Path) -> Result<(), Error> {
+    let Some(text) = text_file::load(dir, SUCCESSOR)? else {
+        return Ok(());
+    };
+    let successor = u128::from_str_radix(text.trim_end(), 16).ok();
+    if let Some(successor) = successor.filter(|_| !dir.join(CheckpointRecord::FILE_NAME).exists()) {
+        let name = node.name.as_deref();
+        let mut identity = Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
+        discard_log(dir)?;
+        identity.cluster = Some(ClusterId(successor));
+        identity.save(dir)?;
+    }
+    let removed = fs::remove_file(dir.join(SUCCESSOR));
+    let synced = removed.and_then(|()| fs::File::open(dir)?.sync_all());
+    synced.map_err(Error::io("remove the file that names the successor"))
+}
+
+/// The Raft addresses and names of the members at the last checkpoint of the database in `dir`, as
+/// far as that is readable.
+#[must_use]
+pub fn members(dir: &Path) -> Vec<(String, String)> {
+    let record = CheckpointRecord::load(dir).ok().flatten();
+    let stored = record.and_then(|record| decode_membership(&record.membership).ok());
+    let members = stored
+        .iter()
+        .flat_map(wallaby_raft_log::StoredMembership::nodes);
+    Vec::from_iter(members.map(|(_, it)| (it.raft_addr.clone(), it.name.clone())))
+}
+
 /// Describes the corruption without the error's usual advice, which does not apply to a rebuild.
 pub fn describe(corruption: &Error) -> String {
     match corruption {
@@ -132,6 +215,7 @@ pub fn describe(corruption: &Error) -> String {
 ///
 /// Fails like [`begin`], or with `Corrupt` if the `rebuild` file is invalid.
 pub fn resume(node: &NodeConfig, options: &mut DatabaseConfig) -> Result<(), Error> {
+    move_to_successor(node, &options.data_dir)?;
     let Some(lines) = text_file::load(&options.data_dir, PLAN_FILE)? else {
         return Ok(());
     };
@@ -188,14 +272,12 @@ pub fn peers_file(name: &str, raft_addr: &str) -> String {
 #[must_use]
 pub fn quarantine(dir: &Path) -> Option<PathBuf> {
     let plan = RebuildPlan::parse(&text_file::load(dir, PLAN_FILE).ok()??)?;
-    let has_database = dir
-        .join(wallaby_pages::CheckpointRecord::FILE_NAME)
-        .exists();
+    let has_database = dir.join(CheckpointRecord::FILE_NAME).exists();
     (!has_database).then(|| dir.join(plan.quarantine))
 }
 
 /// Removes the log that a node has started during its rebuild.
-pub fn discard_log(dir: &Path) -> Result<(), Error> {
+fn discard_log(dir: &Path) -> Result<(), Error> {
     let removed = fs::remove_dir_all(dir.join("log"));
     unless_missing(removed).map_err(Error::io("remove the log of the rebuild"))
 }
@@ -203,6 +285,8 @@ pub fn discard_log(dir: &Path) -> Result<(), Error> {
 /// Moves the old database back, without a log, because no peer is left to rebuild from.
 pub fn take_back(dir: &Path, quarantine: &Path) -> Result<(), Error> {
     discard_log(dir)?;
+    let unseeded = fs::remove_file(dir.join(crate::snapshot::spool::INCOMING));
+    unless_missing(unseeded).map_err(Error::io("remove the spool of the rebuild"))?;
     // The checkpoint record comes last, so that the next start repeats an interrupted call.
     for name in QUARANTINED_FILES
         .iter()
@@ -305,8 +389,9 @@ impl RebuildPlan {
             "moving" => false,
             _ => return None,
         };
-        // Accept only names that `begin` generates, which cannot escape the data directory.
-        let seconds = quarantine.strip_prefix("corrupt-")?;
+        // Accept only the names that we generate, which cannot escape the data directory.
+        let (_, seconds) = (quarantine.split_once('-'))
+            .filter(|(kind, _)| ["corrupt", "replaced"].contains(kind))?;
         if raft_id == 0 || !seconds.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
@@ -320,6 +405,7 @@ impl RebuildPlan {
     }
 }
 
+const SUCCESSOR: &str = "successor";
 /// The durable state that a rebuild moves aside.
 const QUARANTINED_FILES: [&str; 13] = [
     "log",

@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::catalog::tables::Tables;
 use crate::error::{DatabaseError, Result};
@@ -16,17 +15,14 @@ use crate::lifecycle::reporter::Reporter;
 use crate::lifecycle::supervisor::Supervisor;
 use crate::lifecycle::table::ReplicaTable;
 use crate::operations::Operations;
-use crate::peers::messages::{FoundCatalog, Purpose, RecoverCatalog, RecoverFrom, Refresh, Wake};
+use crate::peers::messages::{FoundCatalog, Purpose, Refresh, Wake};
 use crate::peers::nodes::Nodes;
-use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, GroupKey, Source};
-use crate::recovery::adoption::Adopter;
+use crate::record::{DatabaseId, DatabaseName, DatabaseRecord, DatabaseState, Source};
 use crate::recovery::archiving::archive_now;
-use crate::recovery::comparison;
 use crate::recovery::restorer::check_time;
-use crate::recovery::survivors::Survivors;
 use wallaby_replica::Database;
 use wallaby_runtime::requests::RequestError;
-use wallaby_transport::{BoxFuture, GroupId};
+use wallaby_transport::BoxFuture;
 
 /// What a new database starts with.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -55,15 +51,13 @@ pub struct Configuration {
     pub block_writes: Option<bool>,
 }
 
-/// Creates, changes, deletes and recovers named databases. No method checks a permission.
+/// Creates, changes and deletes named databases. No method checks a permission.
 pub struct DatabasesAdmin {
     default: Database,
     catalog: Arc<CatalogStore>,
     nodes: Arc<Nodes>,
     table: Arc<ReplicaTable>,
     reporter: Arc<Reporter>,
-    survivors: Arc<Survivors>,
-    adopter: Arc<Adopter>,
     catalog_bootstrapper: Arc<CatalogBootstrapper>,
     supervisor: Arc<Supervisor>,
     operations: Option<Arc<dyn Operations>>,
@@ -77,8 +71,6 @@ impl DatabasesAdmin {
         nodes: &Arc<Nodes>,
         table: &Arc<ReplicaTable>,
         reporter: &Arc<Reporter>,
-        survivors: &Arc<Survivors>,
-        adopter: &Arc<Adopter>,
         catalog_bootstrapper: &Arc<CatalogBootstrapper>,
         supervisor: &Arc<Supervisor>,
         operations: Option<Arc<dyn Operations>>,
@@ -89,8 +81,6 @@ impl DatabasesAdmin {
             nodes: Arc::clone(nodes),
             table: Arc::clone(table),
             reporter: Arc::clone(reporter),
-            survivors: Arc::clone(survivors),
-            adopter: Arc::clone(adopter),
             catalog_bootstrapper: Arc::clone(catalog_bootstrapper),
             supervisor: Arc::clone(supervisor),
             operations,
@@ -185,7 +175,7 @@ impl DatabasesAdmin {
     }
 
     /// The name of the node that leads the default database.
-    async fn leader(&self) -> Result<String> {
+    pub(super) async fn leader(&self) -> Result<String> {
         self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
         let leader = self.default.monitor().leader();
         Ok(leader.ok_or(RequestError::LeaderNotFound)?.name)
@@ -349,166 +339,6 @@ impl DatabasesAdmin {
         self.wait_in_effect().await
     }
 
-    /// Gives a database that has lost its quorum new replicas: from the copy `from`, or else from
-    /// the one that continues all others. Returns what may have been lost. A database that needs no
-    /// recovery yields `None` with `if_needed`, and otherwise an error.
-    pub fn recover<'a>(
-        &'a self,
-        name: &'a str,
-        from: Option<RecoverFrom>,
-        if_needed: bool,
-    ) -> BoxFuture<'a, Result<Option<String>>> {
-        Box::pin(async move {
-            let message = match name {
-                CATALOG_NAME => self.recover_catalog(RecoverCatalog(from)).await?,
-                _ => self.recover_named(name, from, if_needed).await?,
-            };
-            if message.is_none() && !if_needed {
-                return Err(DatabaseError::Invalid(format!(
-                    "{name:?} has a quorum or is not created yet, and needs no recovery"
-                )));
-            }
-            Ok(message)
-        })
-    }
-
-    async fn recover_catalog(&self, request: RecoverCatalog) -> Result<Option<String>> {
-        let leader = self.leader().await?;
-        let local = Box::pin(self.catalog_bootstrapper.bootstrap(Some(request)));
-        let message = self
-            .nodes
-            .call_or(&leader, &request, COPY_TIMEOUT, local)
-            .await?;
-        self.default.catch_up(ANNOUNCE_TIMEOUT).await?;
-        let (None, Some(key)) = (&message, self.catalog.key()) else {
-            return Ok(message);
-        };
-        // The catalog needs no recovery, but an earlier one may have left work.
-        let mut notes = Vec::new();
-        let merged = tokio::time::timeout(MERGE_TIMEOUT, self.adopter.merge_archive(key)).await;
-        if let Err(error) = merged.map_err(DatabaseError::unavailable).flatten() {
-            let note = format!(
-                "The catalog may lack changes that only the archive has ({error}). Repeat the \
-                 command when the object store responds"
-            );
-            if request.0.is_none() {
-                return Err(DatabaseError::Invalid(note + ", or add `--from survivor`"));
-            }
-            notes.push(note + ".");
-        }
-        let adopted = self.adopter.adopt_held().await?.join(", ");
-        if !adopted.is_empty() {
-            notes.push(format!(
-                "Adopted databases, which need new tokens: {adopted}."
-            ));
-        }
-        Ok((!notes.is_empty()).then(|| notes.join(" ")))
-    }
-
-    async fn recover_named(
-        &self,
-        name: &str,
-        from: Option<RecoverFrom>,
-        if_needed: bool,
-    ) -> Result<Option<String>> {
-        let record = self
-            .catalog
-            .current(name)
-            .await
-            .map_err(|error| match error {
-                DatabaseError::Unavailable(cause) => DatabaseError::Unavailable(format!(
-                    "{cause}; if that lasts, run `wallaby database recover _catalog` first"
-                )),
-                error => error,
-            })?;
-        let group = record.group;
-        // No node has a directory for the default group, so a record without a group finds none.
-        let key = GroupKey {
-            uuid: record.uuid,
-            id: group.unwrap_or(GroupId::DEFAULT),
-        };
-        let is_at_rest = record.source.is_none() && record.target.is_empty();
-        if record.state() == DatabaseState::Creating
-            || (if_needed && is_at_rest && self.survivors.has_majority(key, &record.nodes).await)
-        {
-            return Ok(None);
-        }
-        let mut found = self.survivors.find(key).await?;
-        let intact = found
-            .iter()
-            .filter(|(node, _)| record.nodes.contains(node))
-            .count();
-        let has_quorum = found.iter().any(|(_, survivor)| survivor.has_quorum);
-        if (is_at_rest && intact * 2 > record.nodes.len())
-            || (record.source.is_none() && has_quorum)
-        {
-            return Ok(None);
-        }
-        self.survivors.add_files(key, &mut found).await?;
-        // A database that awaits its restore may be only in the archive of `--auto-restore`.
-        let awaits_restore = group.is_none() && record.source == Some(Source::Archive);
-        let from = from.or(awaits_restore.then_some(RecoverFrom::Archive));
-        let choice = comparison::choose(
-            &self.survivors,
-            self.operations.as_deref(),
-            name,
-            key,
-            &found,
-            from,
-        )
-        .await?;
-        let replace = |record: &mut DatabaseRecord| {
-            if record.group != group {
-                return;
-            }
-            for (node, _) in &found {
-                // Only a listed replica is removed after the recovery.
-                if !record.lists_replica(key.id, node) {
-                    record.joining.push(node.clone());
-                }
-            }
-            record.abandon_attempt();
-            record.source = Some(choice.source.clone());
-            record.is_wanted = true;
-            record.failure = None;
-        };
-        let record = self.change(record.uuid, &replace).await?;
-        self.wait_recovered(&record, group).await?;
-        Ok(Some(format!(
-            "Recovered {name} from {}",
-            choice.explanation
-        )))
-    }
-
-    /// Waits until the reconciler has replaced `group`.
-    async fn wait_recovered(&self, record: &DatabaseRecord, group: Option<GroupId>) -> Result<()> {
-        let name = record.name.as_str();
-        let bootstrapped = self.catalog.wait_bootstrapped(record, COPY_TIMEOUT).await;
-        let failure = self
-            .catalog
-            .by_uuid(record.uuid)
-            .and_then(|record| record.failure.clone());
-        let cause = match (bootstrapped, failure) {
-            (Ok(record), _) if record.group != group && record.deleted_at.is_none() => {
-                return Ok(());
-            }
-            (Ok(_), None) => "it was deleted".to_owned(),
-            (Ok(_), Some(failure)) => {
-                format!("{failure}; otherwise, choose another copy with --from")
-            }
-            (Err(error), None) => return Err(error),
-            (Err(_), Some(failure)) => {
-                return Err(DatabaseError::Pending(format!(
-                    "cannot recover {name:?} yet: {failure}; the cluster keeps trying, unless you \
-                     choose another copy with --from"
-                )));
-            }
-        };
-        Err(DatabaseError::Invalid(format!(
-            "cannot recover {name:?}: {cause}"
-        )))
-    }
-
     /// Waits until a member can be removed without harm to a named database. A reachable node has
     /// its replicas moved away first, which continues for a minute after the last call.
     pub fn drain<'a>(&'a self, node: &'a str, timeout: Duration) -> BoxFuture<'a, Result<()>> {
@@ -614,7 +444,7 @@ impl DatabasesAdmin {
     }
 
     /// Changes a record, and waits until the change is in effect.
-    fn change<'a>(
+    pub(super) fn change<'a>(
         &'a self,
         uuid: DatabaseId,
         change: &'a (dyn Fn(&mut DatabaseRecord) + Sync),
@@ -654,9 +484,8 @@ impl DatabasesAdmin {
     }
 }
 
-const MERGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a client waits for a fork or a recovery. A slower one continues without the client.
+/// How long a client waits for a fork. A slower one continues without the client.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(250);

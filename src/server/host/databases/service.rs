@@ -9,10 +9,11 @@ use futures_util::FutureExt as _;
 
 use super::Databases;
 use super::admin::DatabasesAdmin;
+use super::recover::Recoverer;
 use super::top::Gatherer;
 use crate::catalog::store::CatalogStore;
 use crate::config::HostConfig;
-use crate::error::{DatabaseError, Result};
+use crate::error::Result;
 use crate::groups::bootstrap::Bootstrapper;
 use crate::groups::catalog_group::{CatalogBootstrapper, follow, mirror_members, save_location};
 use crate::groups::moves::Mover;
@@ -36,13 +37,14 @@ use crate::maintenance::removal::{empty_trash, remove_purged, remove_tombstoned}
 use crate::maintenance::reviews::Reviewer;
 use crate::maintenance::rollback::RollbackCheck;
 use crate::peers::messages::{
-    Archive, Await, Call, CompareSleepers, Discard, Displace, Evict, Flush, GetReport, HOSTS,
-    HasReplica, ListRecords, Move, Prepare, ProbeArchive, RecoverCatalog, Refresh, Request,
+    Archive, Await, Call, CompareSleepers, Discard, Displace, Evict, Flush, GetPresence, GetReport,
+    HOSTS, HasReplica, ListDiverged, ListRecords, Move, Prepare, ProbeArchive, Refresh, Request,
     Statistics, Wake, decode, encode,
 };
 use crate::peers::nodes::Nodes;
 use crate::recovery::adoption::Adopter;
 use crate::recovery::archiving::archive_here;
+use crate::recovery::refounding::Refounder;
 use crate::recovery::restorer::Restorer;
 use crate::recovery::survivors::Survivors;
 use crate::registry::Registry;
@@ -124,7 +126,7 @@ impl Databases {
             seeds,
             directory.scratch(),
         );
-        let survivors = Survivors::new(&nodes, &reporter, &table, &directory);
+        let survivors = Survivors::new(default, &nodes, &table, &directory);
         let supervisor = Supervisor::new(&catalog, &nodes, &table, &inventory, &opener, &tasks);
         let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
         let archiving = operations.clone().filter(|_| default.config().is_archived);
@@ -167,18 +169,37 @@ impl Databases {
             &reviewer,
             &catalog_bootstrapper,
         );
-        let admin = DatabasesAdmin::new(
+        let admin = Arc::new(DatabasesAdmin::new(
             default,
             &catalog,
             &nodes,
             &table,
             &reporter,
-            &survivors,
-            &adopter,
             &catalog_bootstrapper,
             &supervisor,
             operations.clone(),
+        ));
+        let health = &resources.health;
+        let refounder = Refounder::new(
+            default,
+            &nodes,
+            &survivors,
+            archiving.clone(),
+            health,
+            &tasks,
         );
+        let recoverer = Recoverer {
+            default: default.clone(),
+            admin: Arc::clone(&admin),
+            catalog: Arc::clone(&catalog),
+            nodes: Arc::clone(&nodes),
+            reporter: Arc::clone(&reporter),
+            survivors: Arc::clone(&survivors),
+            adopter: Arc::clone(&adopter),
+            refounder: Arc::clone(&refounder),
+            catalog_bootstrapper: Arc::clone(&catalog_bootstrapper),
+            operations: operations.clone(),
+        };
 
         let handlers = Arc::new(Handlers {
             table: Arc::clone(&table),
@@ -190,6 +211,7 @@ impl Databases {
             mover: Arc::clone(&mover),
             bootstrapper,
             survivors,
+            refounder,
             adopter: Arc::clone(&adopter),
             supervisor: Arc::clone(&supervisor),
             catalog_bootstrapper: Arc::clone(&catalog_bootstrapper),
@@ -212,6 +234,7 @@ impl Databases {
             local_scrub: Arc::clone(&local_scrub),
             reviewer: Arc::clone(&reviewer),
             admin,
+            recoverer,
             restorer,
             heartbeat_tasks: start_heartbeats(&resources.heartbeats, &nodes, default),
             tasks: tasks.clone(),
@@ -355,6 +378,7 @@ struct Handlers {
     mover: Arc<Mover>,
     bootstrapper: Arc<Bootstrapper>,
     survivors: Arc<Survivors>,
+    refounder: Arc<Refounder>,
     adopter: Arc<Adopter>,
     supervisor: Arc<Supervisor>,
     catalog_bootstrapper: Arc<CatalogBootstrapper>,
@@ -389,14 +413,9 @@ impl Handlers {
             }),
             Request::Prepare(call) => respond(call, |Prepare(key)| self.mover.prepare(key)),
             Request::Found(call) => respond(call, |plan| self.bootstrapper.bootstrap(plan)),
-            Request::FoundCatalog(call) => respond(call, |call| async move {
-                let recovery = call.is_recovery.then_some(RecoverCatalog(None));
-                match self.catalog_bootstrapper.bootstrap(recovery).await? {
-                    None if call.is_recovery => Err(DatabaseError::Invalid(
-                        "the catalog needs no recovery".to_owned(),
-                    )),
-                    _ => Ok(()),
-                }
+            Request::FoundCatalog(call) => respond(call, |_| {
+                let bootstrapping = self.catalog_bootstrapper.bootstrap(None);
+                bootstrapping.map(|result| result.map(drop))
             }),
             Request::RecoverCatalog(call) => {
                 respond(call, |call| self.catalog_bootstrapper.bootstrap(Some(call)))
@@ -407,7 +426,12 @@ impl Handlers {
             Request::ProbeArchive => respond(ProbeArchive, |_| self.reviewer.probe_here()),
             Request::Restore(call) => respond(call, |call| self.restorer.serve(call)),
             Request::Review(call) => respond(call, |review| self.reviewer.serve(review)),
-            Request::Examine(call) => respond(call, |call| self.survivors.examine(call)),
+            Request::Describe(call) => respond(call, |call| self.survivors.describe(call)),
+            Request::SetAside(call) => respond(call, |call| self.survivors.set_aside(call)),
+            Request::ListDiverged => respond(ListDiverged, |_| self.survivors.diverged()),
+            Request::Presence => respond(GetPresence, |_| self.refounder.presence().map(Ok)),
+            Request::Follow(call) => respond(call, |call| self.refounder.follow(call)),
+            Request::Refound(call) => respond(call, |call| self.refounder.refound(call)),
             Request::HasReplica(call) => {
                 respond(call, |HasReplica(key)| self.survivors.has_replica(key))
             }

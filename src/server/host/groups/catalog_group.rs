@@ -14,7 +14,6 @@ use tokio::time::sleep;
 use super::bootstrap::Bootstrapper;
 use super::moves::Mover;
 use super::seeds::is_recovered;
-use crate::catalog::CATALOG_NAME;
 use crate::catalog::store::CatalogStore;
 use crate::error::{DatabaseError, Result};
 use crate::lifecycle::eviction::Policy;
@@ -26,7 +25,7 @@ use crate::operations::Operations;
 use crate::peers::messages::{Bootstrap, Discard, RecoverCatalog, RecoverFrom};
 use crate::peers::nodes::{NodeList, Nodes};
 use crate::record::{DatabaseId, GroupKey, Source};
-use crate::recovery::comparison::{Choice, choose, has_archived_databases};
+use crate::recovery::comparison::{Copies, has_archived_databases};
 use crate::recovery::survivors::Survivors;
 use wallaby_replica::Database;
 use wallaby_runtime::requests::RequestError;
@@ -49,6 +48,13 @@ pub(crate) struct CatalogBootstrapper {
     /// Ends an automatic attempt's wait for the store, because an operator has asked.
     preempted: tokio::sync::Notify,
     last_error: parking_lot::Mutex<Option<DatabaseError>>,
+}
+
+/// Where a new catalog comes from.
+struct Choice {
+    /// The node that fetches the data.
+    bootstrapper: String,
+    source: Source,
 }
 
 impl CatalogBootstrapper {
@@ -79,7 +85,7 @@ impl CatalogBootstrapper {
     }
 
     /// Bootstraps the catalog, unless it exists and needs no recovery. This node must lead the
-    /// default database. Returns what may be lost, if a catalog was bootstrapped. Serves
+    /// default database. Returns advice for the operator, if a catalog was bootstrapped. Serves
     /// `FoundCatalog` and [`RecoverCatalog`].
     pub(crate) async fn bootstrap(
         self: &Arc<Self>,
@@ -131,21 +137,20 @@ impl CatalogBootstrapper {
             }
             None => self.choose_first(recovery).await?,
         };
-        let Some((bootstrapper, choice)) = chosen else {
+        let Some(Choice {
+            bootstrapper,
+            source,
+        }) = chosen
+        else {
             return Ok(None);
         };
-        let explanation = choice.explanation;
         nodes.retain(|name| *name != bootstrapper);
         nodes.insert(0, bootstrapper.clone());
         let key = GroupKey::generate(DatabaseId::CATALOG);
-        tracing::info!(
-            source = ?choice.source,
-            copies = old.map(|_| &explanation),
-            "bootstrapping the catalog of databases"
-        );
+        tracing::info!(?source, "bootstrapping the catalog of databases");
         let plan = Bootstrap {
             key,
-            source: choice.source,
+            source,
             nodes: nodes.clone(),
         };
         if let Err(error) = self.bootstrapper.delegate(plan).await {
@@ -166,23 +171,19 @@ impl CatalogBootstrapper {
         };
         default.group().set_catalog(old, location).await?;
         Ok(Some(format!(
-            "Recovered the catalog from {explanation} Check the list of databases, and repeat \
-             recent deletions, revocations and rotations of the signing key. The log of node \
-             {bootstrapper} names any adopted databases, which need new tokens."
+            "Check the list of databases, and repeat recent deletions, revocations and rotations \
+             of the signing key. The log of node {bootstrapper} names any adopted databases, which \
+             need new tokens."
         )))
     }
 
     /// Chooses the bootstrapper and the source if the default database knows of no catalog. The
     /// nodes in `peers.json` may have missed its bootstrap.
-    async fn choose_first(
-        &self,
-        recovery: Option<RecoverCatalog>,
-    ) -> Result<Option<(String, Choice)>> {
+    async fn choose_first(&self, recovery: Option<RecoverCatalog>) -> Result<Option<Choice>> {
         let unknown = |error| {
             DatabaseError::Unavailable(format!(
-                "the archive may have databases that the nodes in peers.json lack, and cannot be \
-                 read ({error}); repair it, or run `wallaby database recover _catalog --from \
-                 survivor`"
+                "the archive may have databases that the surviving nodes lack, and cannot be read \
+                 ({error}); repair it, or run `wallaby recover --from survivor`"
             ))
         };
         if self.default.config().is_archived && is_recovered(&self.default).await? {
@@ -200,19 +201,11 @@ impl CatalogBootstrapper {
             .then(|| self.without_survivor(Source::Empty)))
     }
 
-    fn without_survivor(&self, source: Source) -> (String, Choice) {
-        let explanation = match source {
-            Source::Archive => "the archive, because no replica of it is reachable.",
-            _ => "an empty one, with a new key for tokens.",
-        };
-        let explanation = explanation.to_owned();
-        (
-            self.nodes.own().clone(),
-            Choice {
-                source,
-                explanation,
-            },
-        )
+    fn without_survivor(&self, source: Source) -> Choice {
+        Choice {
+            bootstrapper: self.nodes.own().clone(),
+            source,
+        }
     }
 
     /// Chooses the bootstrapper and the source that replace `group`, unless that has a quorum.
@@ -221,26 +214,33 @@ impl CatalogBootstrapper {
         group: GroupId,
         nodes: &NodeList,
         recovery: Option<RecoverCatalog>,
-    ) -> Result<Option<(String, Choice)>> {
+    ) -> Result<Option<Choice>> {
         let key = GroupKey {
             uuid: DatabaseId::CATALOG,
             id: group,
         };
-        let is_complete = nodes
-            .0
-            .values()
-            .all(|node| node.is_reachable || !node.member.voter);
-        if !is_complete && recovery.is_none() {
+        if recovery.is_none() && nodes.0.values().any(|node| !node.is_reachable) {
             return Err(DatabaseError::unavailable(
-                "a voter that may have the catalog is unreachable",
+                "a member that may have the catalog is unreachable",
             ));
         }
         let preempted = self.preempted.notified();
+        let is_automatic = recovery.is_none();
         let from = recovery.and_then(|recovery| recovery.0);
-        let mut found = self.survivors.find(key).await?;
-        self.survivors.add_files(key, &mut found).await?;
+        let roster = &self.nodes.roster();
+        let found = self.survivors.find(roster, Some(key)).await?;
         let is_current = self.catalog.key().is_some();
-        let Some((node, best)) = found.first() else {
+        if is_current && found.iter().any(|(_, replica)| replica.has_quorum) {
+            return Ok(None);
+        }
+        let (nodes, operations) = ((&*self.survivors, roster), self.operations.as_deref());
+        let copies = tokio::select! {
+            copies = Copies::gather(nodes, operations, Some(key), found, from.as_ref()) => copies?,
+            () = preempted, if is_automatic => {
+                return Err(DatabaseError::unavailable("an operator is recovering the catalog"));
+            }
+        };
+        let Some((first, _)) = copies.replicas().first() else {
             let is_own = is_current || is_recovered(&self.default).await?;
             let source = match from {
                 Some(RecoverFrom::Survivor) => Source::Empty,
@@ -255,18 +255,13 @@ impl CatalogBootstrapper {
             };
             return Ok(Some(self.without_survivor(source)));
         };
-        if best.has_quorum && is_current {
-            return Ok(None);
-        }
-        let operations = self.operations.as_deref();
-        let choosing = choose(&self.survivors, operations, CATALOG_NAME, key, &found, from);
-        let choice = tokio::select! {
-            choice = choosing => choice?,
-            () = preempted, if recovery.is_none() => {
-                return Err(DatabaseError::unavailable("an operator is recovering the catalog"));
-            }
-        };
-        Ok(Some((node.clone(), choice)))
+        let choice = copies.choose(from.as_ref(), true);
+        let choice = choice.map_err(|obstacle| DatabaseError::Invalid(obstacle.to_string()))?;
+        let node = choice.replica().map(|(node, _)| node.clone());
+        Ok(Some(Choice {
+            bootstrapper: node.clone().unwrap_or_else(|| first.clone()),
+            source: node.map_or(Source::Archive, |node| Source::Survivor { group, node }),
+        }))
     }
 
     /// After `peers.json`, recovers a catalog that was bootstrapped while the listed nodes were

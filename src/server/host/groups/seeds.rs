@@ -119,7 +119,7 @@ impl Seeds {
         if self.operations()?.list().await?.is_empty() && self.adopter.held().await?.is_empty() {
             return Err(DatabaseError::unavailable(
                 "the cluster had named databases, but the archive has none; put its folder \
-                 `databases` back, or give them up with `wallaby database recover _catalog --from \
+                 `databases` back, or give them up with `wallaby recover _catalog --from \
                  survivor`",
             ));
         }

@@ -173,7 +173,7 @@ impl Assessor {
             Some(_) if is_incomplete => {
                 let problem = Problem::critical(
                     "The recovered catalog may lack databases, deletions and revocations.",
-                    "Wait for the object store; `wallaby database recover --all` shows its error.",
+                    "Wait for the object store; `wallaby recover` shows its error.",
                 );
                 judge.judge_absent(CATALOG_NAME, problem);
             }
@@ -246,7 +246,7 @@ impl Assessor {
         Problem::critical(
             format!("The catalog of databases is not restored yet{error}."),
             "Start all voters, with --auto-restore if the cluster comes from an archive. If this \
-             lasts after peers.json, run `wallaby database recover --all`.",
+             lasts, run `wallaby recover`.",
         )
     }
 }

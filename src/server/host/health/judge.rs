@@ -317,8 +317,7 @@ impl<'a> Judge<'a> {
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
                 "Start their nodes, or solve the other problems of those. Only if their data or \
-                 their logs are lost for good, use `wallaby database recover --all`; see `wallaby \
-                 help recovery`.",
+                 their logs are lost for good, run `wallaby recover`.",
             ),
         };
         let node = worst.map_or(self.own, |(node, _)| node);

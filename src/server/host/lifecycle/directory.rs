@@ -145,6 +145,17 @@ impl Directory {
         sync(&self.0).map(|()| Some(path))
     }
 
+    /// Moves a replica into the folder `aside` of the data directory, where nothing deletes it.
+    pub(crate) fn set_aside(&self, id: GroupId, aside: &str) -> io::Result<()> {
+        let folder = self.0.with_file_name(aside);
+        fs::create_dir_all(&folder)?;
+        fs::rename(self.replica(id), folder.join(id.to_string()))?;
+        let changed = [folder.as_path(), &self.0]
+            .into_iter()
+            .chain(self.0.parent());
+        changed.into_iter().try_for_each(sync)
+    }
+
     /// Deletes all replicas of a group that are in the trash.
     pub(crate) fn purge_trash(&self, id: GroupId) -> io::Result<()> {
         let (trash, suffix) = (self.0.join(TRASH), format!(".{id}"));

@@ -14,10 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::reviews::Reviewer;
 use crate::catalog::store::CatalogStore;
 use crate::error::Result;
+use crate::history::Commit;
 use crate::lifecycle::directory::Directory;
 use crate::lifecycle::machine::{Condition, Event, Need};
 use crate::lifecycle::table::ReplicaTable;
-use crate::operations::{Commit, Operations};
+use crate::operations::Operations;
 use crate::peers::messages::{CompareSleepers, Review};
 use crate::peers::nodes::Nodes;
 use crate::record::GroupKey;
@@ -160,7 +161,7 @@ impl RollbackCheck {
                 continue;
             };
             let started = Instant::now();
-            match operations.examine(key.uuid, Vec::new()).await {
+            match operations.examine(Some(key.uuid), Vec::new()).await {
                 Ok(Some(copy)) if copy.end == commit => {}
                 Ok(_) => {
                     let review = Review {

@@ -187,7 +187,7 @@ fn add_findings(report: &mut ReplicaReport, found: Vec<String>, outcome: &ScrubO
 
 const INVALID_ID: &str = "`after` must be the `id` of the previous response";
 const NO_QUORUM: &str = "too few intact replicas are running to replace this one, so its files \
-                         were kept; start the other nodes, or use `wallaby database recover`";
+                         were kept; start the other nodes, or run `wallaby recover`";
 const NOT_REPLACED: &str = "the replica has not been replaced yet; see `wallaby status`";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,10 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use super::evidence::ReplicaEvidence;
 use crate::error::{DatabaseError, Result};
+use crate::history::{Commit, History, Mark};
 use crate::operations::ArchiveView;
-use crate::operations::Commit;
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use crate::statistics::{Listing, StatisticsAction, StatisticsScope};
+use wallaby_replica::rebuild::Aside;
 use wallaby_runtime::auth::PasswordProbe;
 use wallaby_runtime::health::checks::{Problem, Topic};
 use wallaby_runtime::health::promises::Capacity;
@@ -75,6 +76,8 @@ calls! {
         Report, GetReport => Report;
         Refresh, Refresh => ();
         ProbeArchive, ProbeArchive => ();
+        Presence, GetPresence => Presence;
+        ListDiverged, ListDiverged => Vec<GroupId>;
     }
     Wake, Control, Wake => ();
     Await, Control, Await => ();
@@ -87,7 +90,10 @@ calls! {
     Move, Control, Move => Option<String>;
     Flush, Control, Flush => ();
     HasReplica, Control, HasReplica => bool;
-    Examine, Control, Examine => Option<Survivor>;
+    Describe, Data, Describe => Option<Survivor>;
+    SetAside, Control, SetAside => ();
+    Follow, Control, Follow => ();
+    Refound, Control, Refound => ();
     RecoverCatalog, Control, RecoverCatalog => Option<String>;
     ListRecords, Data, ListRecords => Vec<ReplicaRecord>;
     CompareSleepers, Data, CompareSleepers => Vec<(GroupKey, Commit)>;
@@ -141,10 +147,10 @@ pub(crate) struct Displace(pub(crate) GroupKey, pub(crate) Duration);
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Prepare(pub(crate) GroupKey);
 
-/// Asks the leader of the default database to bootstrap the catalog if there is none, or in a
-/// recovery to replace a catalog that has lost its quorum.
+/// Asks the leader of the default database to bootstrap the catalog if there is none.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct FoundCatalog {
+    /// Always false. Release 0.5.0 requires the field.
     pub(crate) is_recovery: bool,
 }
 
@@ -166,22 +172,57 @@ pub(crate) struct Flush(pub(crate) GroupKey);
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct HasReplica(pub(crate) GroupKey);
 
-/// Asks a node whether it has an intact replica of a group, and how long the log is.
+/// Asks a node for its [`Presence`].
+pub(crate) struct GetPresence;
+
+/// Asks a node for the named groups whose replica does not follow its leader.
+pub(crate) struct ListDiverged;
+
+/// Asks a node for the history of its replica of a group, or with `None` of the default database.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Examine {
-    pub(crate) key: GroupKey,
-    /// Whether no other replica is being opened, so that waiting for an election is futile.
-    pub(crate) is_alone: bool,
-    /// An earlier commit to look for in the log.
-    pub(crate) sought: Option<Commit>,
+pub(crate) struct Describe {
+    pub(crate) key: Option<GroupKey>,
+    /// Whether other replicas are being opened too, so that they may elect a leader.
+    pub(crate) awaits_leader: bool,
+    /// Earlier commits to look for in the log.
+    pub(crate) sought: Vec<Mark>,
     /// Whether to verify and describe the database file of a replica that cannot open.
-    #[serde(default)]
     pub(crate) reads_file: bool,
+}
+
+/// Has a node give up its replica of a named group, and keep the files.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) struct SetAside {
+    pub(crate) key: GroupKey,
+    /// The request fails if the log has grown beyond this index.
+    pub(crate) last_index: Option<u64>,
+    pub(crate) aside: Aside,
+}
+
+/// Has a node restart, set its default database aside, and join the other survivors.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Follow {
+    /// The request fails unless the node's log still ends with this commit.
+    pub(crate) end: Option<Commit>,
+    pub(crate) aside: Aside,
+    /// The names and Raft addresses of the other survivors.
+    pub(crate) others: Vec<(String, String)>,
+}
+
+/// Has a node found a cluster that replaces this one.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Refound {
+    /// What the founder must know about itself.
+    pub(crate) own: Follow,
+    /// The last commit of the archive, if that is the source.
+    pub(crate) archived: Option<Commit>,
+    /// The requests for the survivors that have not set their copies aside yet, by name.
+    pub(crate) followers: Vec<(String, Follow)>,
 }
 
 /// Asks the leader of the default database to replace a catalog that has lost its quorum. The
 /// response says what may be lost, unless the catalog needs no recovery.
-#[derive(Clone, Copy, Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct RecoverCatalog(pub(crate) Option<RecoverFrom>);
 
 /// Asks a node for the next records beside its replicas, in the order of their groups.
@@ -196,13 +237,26 @@ pub(crate) struct CompareSleepers(pub(crate) Vec<(GroupKey, Commit)>);
 pub(crate) type ReplicaRecord = (i64, DatabaseRecord);
 
 /// Where a database that has lost its quorum gets its data.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RecoverFrom {
-    /// The reachable replica with the longest log.
+pub(crate) enum RecoverFrom {
+    /// The replica that has the commits of all other replicas.
     Survivor,
     /// The newest archived state.
     Archive,
+    /// The replica on the node with this name.
+    Node(String),
+}
+
+impl RecoverFrom {
+    /// Interprets the value of `--from`.
+    pub(crate) fn named(name: &str) -> Self {
+        match name {
+            "survivor" => Self::Survivor,
+            "archive" => Self::Archive,
+            node => Self::Node(node.to_owned()),
+        }
+    }
 }
 
 /// Has a node upload the last commits of a group that it leads. The response is whether the archive
@@ -293,30 +347,48 @@ pub(crate) struct Bootstrap {
 }
 
 /// An intact replica of a group that may have lost its quorum.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Survivor {
-    /// The term, leader and index of the last entry in the replica's log.
-    pub(crate) last: (u64, u64, u64),
+    /// The term, leader and index of the last entry in the log. `None` if the log is lost.
+    pub(crate) last: Option<(u64, u64, u64)>,
     pub(crate) has_quorum: bool,
-    /// Set if only the database file is left. Its positions are then lower bounds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) file: Option<wallaby_replica::Reach>,
-    /// `None` if the replica has no commit, or its log was purged while it was read.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Whether the replica keeps its own history instead of its leader's.
+    pub(crate) has_diverged: bool,
+    /// For the default database: the group of the catalog.
+    pub(crate) catalog: Option<GroupId>,
+    /// `None` if the replica has no commit.
     pub(crate) history: Option<History>,
 }
 
-/// The commits by which a replica is compared with other copies.
-#[derive(Clone, Copy, Deserialize, Serialize)]
-pub(crate) struct History {
-    /// The last commit that the replica has applied.
-    pub(crate) applied: Commit,
-    /// The last commit in the log, which the lost quorum may have acknowledged.
-    pub(crate) end: Commit,
-    /// The timestamp of `end`, or 0 if it is unknown.
-    pub(crate) time_us: u64,
-    /// Whether the log continues from [`Examine::sought`].
-    pub(crate) has_sought: bool,
+impl Survivor {
+    /// The last commit in the log, if there is a log.
+    pub(crate) fn log_end(&self) -> Option<Commit> {
+        let history = self.history.as_ref().filter(|_| self.last.is_some());
+        history.map(|history| history.end.commit)
+    }
+}
+
+/// A node's standing in the default database.
+#[derive(Clone, Deserialize, Serialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(crate) struct Presence {
+    pub(crate) name: String,
+    pub(crate) raft_id: u64,
+    pub(crate) raft_addr: String,
+    /// The index of the last entry, if the log has any.
+    pub(crate) log_index: Option<u64>,
+    /// Whether the node has set its files aside, and has no new copy yet.
+    pub(crate) awaits_rebuild: bool,
+    pub(crate) has_diverged: bool,
+    pub(crate) is_read_replica: bool,
+    /// Whether the node is working on a recovery, or is about to restart for one.
+    pub(crate) is_recovering: bool,
+    /// The names of the members by Raft address. Without a log, they may be long out of date.
+    pub(crate) members: BTreeMap<String, String>,
+    /// The Raft IDs of the voters. A joint configuration has several sets.
+    pub(crate) voter_sets: Vec<BTreeSet<u64>>,
+    /// The Raft addresses at which the node looks for its cluster.
+    pub(crate) join: Vec<String>,
 }
 
 /// What each node tells the others once per second.

@@ -16,7 +16,7 @@ use wallaby_replica::successor::{Candidate, Reason, choose};
 use wallaby_runtime::health::checks::{Check, Severity};
 use wallaby_runtime::status::{MemberRole, MemberStatus};
 use wallaby_transport::GroupId;
-use wallaby_transport::{Endpoint, Peer};
+use wallaby_transport::{BoxFuture, Endpoint, Peer};
 
 /// A member of the cluster.
 #[derive(Clone)]
@@ -286,12 +286,27 @@ impl Nodes {
         request: &C,
         timeout: Duration,
     ) -> Result<C::Response> {
-        let peer = self.peer(name, HOSTS)?;
-        let body = encode(&request.to_request());
-        let reply = peer.request(0, C::PRIORITY, body, timeout).await;
-        decode(
-            &reply.map_err(|error| DatabaseError::Unavailable(format!("node {name}: {error}")))?,
-        )?
+        call(name, &self.peer(name, HOSTS)?, request, timeout).await
+    }
+
+    /// The members that have replied to the last poll.
+    pub(crate) fn roster(&self) -> Roster {
+        let list = self.update();
+        let reachable = list.0.iter().filter(|(_, node)| node.is_reachable);
+        self.roster_at(reachable.map(|(name, node)| (name, &node.member.raft_addr)))
+    }
+
+    /// The nodes with these names and Raft addresses, whatever their Raft IDs are.
+    pub(crate) fn roster_at<'a>(
+        &self,
+        nodes: impl Iterator<Item = (&'a String, &'a String)>,
+    ) -> Roster {
+        let endpoint = self.endpoint(HOSTS);
+        let peer = |(name, addr): (&String, &String)| {
+            let peer = (*name != self.own).then(|| endpoint.peer(addr, None));
+            (name.clone(), peer)
+        };
+        Roster(nodes.map(peer).collect())
     }
 
     /// Sends a request to the other nodes among `names`. The caller repeats it if necessary.
@@ -306,14 +321,68 @@ impl Nodes {
         name: &str,
         request: &C,
         timeout: Duration,
-        local: wallaby_transport::BoxFuture<'_, Result<C::Response>>,
+        local: BoxFuture<'_, Result<C::Response>>,
     ) -> Result<C::Response> {
         if name != self.own {
             return self.call(name, request, timeout).await;
         }
-        let late = |_| DatabaseError::Unavailable(format!("node {name} needs over {timeout:?}"));
-        tokio::time::timeout(timeout, local).await.map_err(late)?
+        run_locally(name, timeout, local).await
     }
+}
+
+/// Some nodes by name, which need not be members. This node has no peer.
+pub(crate) struct Roster(BTreeMap<String, Option<Peer>>);
+
+impl Roster {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
+        self.0.keys()
+    }
+
+    /// Like [`Nodes::call`].
+    pub(crate) async fn call<C: Call>(
+        &self,
+        name: &str,
+        request: &C,
+        timeout: Duration,
+    ) -> Result<C::Response> {
+        let silent = || DatabaseError::Unavailable(format!("node {name} does not respond"));
+        let peer = self.0.get(name).and_then(Option::as_ref);
+        call(name, peer.ok_or_else(silent)?, request, timeout).await
+    }
+
+    /// Like [`Nodes::call_or`].
+    pub(crate) async fn call_or<C: Call>(
+        &self,
+        name: &str,
+        request: &C,
+        timeout: Duration,
+        local: BoxFuture<'_, Result<C::Response>>,
+    ) -> Result<C::Response> {
+        match self.0.get(name) {
+            Some(None) => run_locally(name, timeout, local).await,
+            _ => self.call(name, request, timeout).await,
+        }
+    }
+}
+
+async fn call<C: Call>(
+    name: &str,
+    peer: &Peer,
+    request: &C,
+    timeout: Duration,
+) -> Result<C::Response> {
+    let body = encode(&request.to_request());
+    let reply = peer.request(0, C::PRIORITY, body, timeout).await;
+    decode(&reply.map_err(|error| DatabaseError::Unavailable(format!("node {name}: {error}")))?)?
+}
+
+async fn run_locally<T>(
+    name: &str,
+    timeout: Duration,
+    work: BoxFuture<'_, Result<T>>,
+) -> Result<T> {
+    let late = |_| DatabaseError::Unavailable(format!("node {name} needs over {timeout:?}"));
+    tokio::time::timeout(timeout, work).await.map_err(late)?
 }
 
 const TELL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,7 +17,7 @@ use crate::error::{DatabaseError, Result};
 use crate::lifecycle::directory::{Directory, Scratch};
 use crate::operations::Operations;
 use crate::peers::messages::{ListRecords, ReplicaRecord};
-use crate::peers::nodes::Nodes;
+use crate::peers::nodes::{Nodes, Roster};
 use crate::record::{DatabaseId, DatabaseRecord, GroupKey, Source};
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
@@ -135,14 +135,17 @@ impl Adopter {
 
     /// The records beside the replicas of all reachable members.
     pub(crate) async fn held(&self) -> Result<Vec<DatabaseRecord>> {
-        let nodes = self.nodes.update();
+        self.held_by(&self.nodes.roster()).await
+    }
+
+    /// The records beside the replicas of some nodes.
+    pub(crate) async fn held_by(&self, roster: &Roster) -> Result<Vec<DatabaseRecord>> {
         let mut records = Vec::new();
-        for node in nodes.0.keys().filter(|name| nodes.is_reachable(name)) {
+        for node in roster.names() {
             let mut after = None;
             loop {
                 let local = Box::pin(self.list(after));
-                let page = self
-                    .nodes
+                let page = roster
                     .call_or(node, &ListRecords(after), LIST_TIMEOUT, local)
                     .await;
                 let page = page.map_err(|error| {
@@ -184,7 +187,7 @@ impl Adopter {
             };
             let mut record = DatabaseRecord::new(uuid, name, Source::Archive);
             if may_have_replicas {
-                match operations.examine(uuid, Vec::new()).await {
+                match operations.examine(Some(uuid), Vec::new()).await {
                     Ok(Some(copy)) => record.group = Some(copy.end.group()),
                     // Only the archive of `--auto-restore` has it, which no purge reaches.
                     Ok(None) => continue,
@@ -225,18 +228,27 @@ impl Adopter {
     /// Adopts the databases of members that were unreachable when the catalog was recovered.
     /// Returns their names.
     pub(crate) async fn adopt_held(&self) -> Result<Vec<String>> {
+        let findings = Findings {
+            held: self.unknown_held().await?,
+            ..Findings::default()
+        };
+        merge(Tables(&self.catalog.replica().await?), 0, findings).await
+    }
+
+    /// The records that [`Self::adopt_held`] would add to the catalog.
+    pub(crate) async fn unknown_held(&self) -> Result<Vec<DatabaseRecord>> {
         self.catalog.refresh().await?;
         let replica = self.catalog.replica().await?;
         let tables = Tables(&replica);
         let known = tables.uuids().await?;
-        let mut findings = Findings::default();
+        let mut unknown = Vec::new();
         for record in self.held().await? {
             // A node that was no member during a purge still has the purged database.
             if !known.contains(&record.uuid) && tables.has_skipped(record.version).await? {
-                findings.held.push(record);
+                unknown.push(record);
             }
         }
-        merge(tables, 0, findings).await
+        Ok(unknown)
     }
 
     /// On the catalog's leader, merges the archive if a recovery could not. Runs until the host

@@ -1,126 +1,132 @@
-//! Finds and describes the remaining replicas of a group that may have lost its quorum.
+//! Finds and describes the remaining replicas of a group that may have lost its quorum, and sets
+//! aside those that a recovery does not keep.
 
 use std::cmp::Reverse;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{join_all, try_join_all};
+use tokio::sync::OnceCell;
 
 use crate::error::{DatabaseError, Result};
+use crate::history::{Commit, History, Mark, State};
 use crate::lifecycle::directory::Directory;
-use crate::lifecycle::machine::{IfBroken, Need, Rejection};
-use crate::lifecycle::reporter::Reporter;
+use crate::lifecycle::machine::{Condition, Event, IfBroken, Need, Rejection};
 use crate::lifecycle::table::ReplicaTable;
-use crate::operations::Commit;
-use crate::peers::messages::{COPY_TIMEOUT, Examine, HasReplica, History, Survivor};
-use crate::peers::nodes::Nodes;
+use crate::peers::messages::{COPY_TIMEOUT, Describe, HasReplica, SetAside, Survivor};
+use crate::peers::nodes::{Nodes, Roster};
 use crate::record::GroupKey;
-use wallaby_pages::Salvage;
-use wallaby_replica::{Database, Reach};
+use wallaby_pages::{Salvage, StartLock};
+use wallaby_replica::{Database, rebuild, scrub_files};
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::blocking::blocking;
+use wallaby_transport::GroupId;
 use wallaby_wal::{ClusterId, DeltaHeader, Fence, FenceDecision};
 
-/// Inspects the replicas of a group, on this node and on the others.
+/// Inspects the replicas of a group, on this node and on the others. A key of `None` stands for the
+/// default database.
 pub(crate) struct Survivors {
+    default: Database,
     nodes: Arc<Nodes>,
-    reporter: Arc<Reporter>,
     table: Arc<ReplicaTable>,
     directory: Directory,
+    /// The default database in the quarantine. It does not change, and takes long to verify.
+    default_file: OnceCell<Option<Survivor>>,
 }
 
 impl Survivors {
     pub(crate) fn new(
+        default: &Database,
         nodes: &Arc<Nodes>,
-        reporter: &Arc<Reporter>,
         table: &Arc<ReplicaTable>,
         directory: &Directory,
     ) -> Arc<Self> {
         Arc::new(Self {
+            default: default.clone(),
             nodes: Arc::clone(nodes),
-            reporter: Arc::clone(reporter),
             table: Arc::clone(table),
             directory: directory.clone(),
+            default_file: OnceCell::new(),
         })
     }
 
-    /// Returns the intact replicas with the names of their nodes, the longest log first. Every
-    /// reachable node is asked, because a recovered catalog may not know of the last moves.
-    pub(crate) async fn find(&self, key: GroupKey) -> Result<Vec<(String, Survivor)>> {
-        let nodes = self.reporter.poll().await;
-        let names = nodes.0.keys().filter(|name| nodes.is_reachable(name));
-        let asked = names.map(|name| async move { (name, self.has_replica_on(name, key).await) });
-        let mut holders = join_all(asked).await;
-        holders.retain(|(_, has_replica)| *has_replica != Ok(false));
-        let request = &Examine {
+    /// Returns the intact replicas with the names of their nodes, the most suitable source first.
+    /// Every node is asked, because a recovered catalog may not know of the last moves.
+    pub(crate) async fn find(
+        &self,
+        roster: &Roster,
+        key: Option<GroupKey>,
+    ) -> Result<Vec<(String, Survivor)>> {
+        let mut holders = Vec::from_iter(roster.names());
+        if let Some(key) = key {
+            let asked = holders
+                .iter()
+                .map(|it| self.has_replica_on(roster, it, key));
+            let mut replies = join_all(asked).await.into_iter();
+            holders.retain(|_| replies.next() != Some(Ok(false)));
+        }
+        let request = &Describe {
             key,
-            is_alone: holders.len() == 1,
-            sought: None,
+            awaits_leader: key.is_some() && holders.len() > 1,
+            sought: Vec::new(),
             reads_file: false,
         };
         let calls = holders
             .iter()
-            .map(|(name, _)| self.examine_on(name, request));
+            .map(|it| self.describe_on(roster, it, request));
         let found = try_join_all(calls).await?.into_iter().zip(holders);
-        let found = found.filter_map(|(survivor, (name, _))| Some((name.clone(), survivor?)));
-        let mut found: Vec<_> = found.collect();
+        let found = found.filter_map(|(survivor, name)| Some((name.clone(), survivor?)));
+        let mut found = Vec::from_iter(found);
         found.sort_by_key(|(_, survivor)| Reverse((survivor.has_quorum, survivor.last)));
         Ok(found)
     }
 
-    /// Adds the database files of the replicas that have lost their logs to the result of
-    /// [`Self::find`]. All that a file has was committed, so one that reaches further comes first.
+    /// Adds to the result of [`Self::find`] the database files of the nodes without a log, unless a
+    /// quorum makes them irrelevant.
     pub(crate) async fn add_files(
         &self,
-        key: GroupKey,
+        roster: &Roster,
+        key: Option<GroupKey>,
         found: &mut Vec<(String, Survivor)>,
     ) -> Result<()> {
         if found.iter().any(|(_, survivor)| survivor.has_quorum) {
             return Ok(());
         }
-        let nodes = self.nodes.list();
-        let mut names = Vec::from_iter(nodes.0.keys());
-        names
-            .retain(|name| nodes.is_reachable(name) && found.iter().all(|(node, _)| node != *name));
-        let request = &Examine {
+        let mut names = Vec::from_iter(roster.names());
+        names.retain(|name| found.iter().all(|(node, _)| node != *name));
+        let request = &Describe {
             key,
-            is_alone: true,
-            sought: None,
+            awaits_leader: false,
+            sought: Vec::new(),
             reads_file: true,
         };
-        let files = try_join_all(names.iter().map(|name| self.examine_on(name, request))).await?;
-        let reach = |copy: &Survivor| match (&copy.file, copy.history) {
-            (Some(file), _) => file.clone(),
-            (None, Some(history)) => history.end.reach(),
-            (None, None) => Reach::of_log(copy.last.2, None),
-        };
-        for (name, file) in names.into_iter().zip(files) {
-            let Some(file) = file else { continue };
-            let is_best = found
-                .first()
-                .is_none_or(|(_, best)| reach(&file).exceeds(&reach(best)));
-            found.insert(if is_best { 0 } else { found.len() }, (name.clone(), file));
-        }
+        let calls = names.iter().map(|it| self.describe_on(roster, it, request));
+        let files = try_join_all(calls).await?.into_iter().zip(names);
+        found.extend(files.filter_map(|(file, name)| Some((name.clone(), file?))));
         Ok(())
     }
 
     /// Whether a majority of `names` has a replica that is not known to be corrupt. Wakes none.
-    pub(crate) async fn has_majority(&self, key: GroupKey, names: &[String]) -> bool {
+    pub(crate) async fn has_majority(
+        &self,
+        roster: &Roster,
+        key: GroupKey,
+        names: &[String],
+    ) -> bool {
         let nodes = &self.nodes.list();
         let asked = names.iter().map(|name| async move {
-            nodes.is_reachable(name)
-                && !nodes.has_lost(name, key.id)
-                && self.has_replica_on(name, key).await == Ok(true)
+            let report = nodes.0.get(name).map(|node| &node.report);
+            report.is_none_or(|report| !report.broken.contains(&key.id))
+                && self.has_replica_on(roster, name, key).await == Ok(true)
         });
         let replies = join_all(asked).await;
         replies.iter().filter(|is_intact| **is_intact).count() * 2 > names.len()
     }
 
-    async fn has_replica_on(&self, name: &str, key: GroupKey) -> Result<bool> {
-        let local = Box::pin(self.has_replica(key));
-        self.nodes
-            .call_or(name, &HasReplica(key), QUORUM_TIMEOUT, local)
-            .await
+    async fn has_replica_on(&self, roster: &Roster, name: &str, key: GroupKey) -> Result<bool> {
+        let (request, local) = (HasReplica(key), Box::pin(self.has_replica(key)));
+        roster.call_or(name, &request, QUORUM_TIMEOUT, local).await
     }
 
     /// Serves [`HasReplica`].
@@ -130,120 +136,166 @@ impl Survivors {
         found.map_err(DatabaseError::unavailable)
     }
 
-    pub(crate) async fn examine_on(
-        &self,
-        name: &str,
-        request: &Examine,
-    ) -> Result<Option<Survivor>> {
-        let local = Box::pin(self.examine(request.clone()));
-        let limit = if request.reads_file {
-            COPY_TIMEOUT
-        } else {
-            EXAMINE_TIMEOUT
-        };
-        self.nodes.call_or(name, request, limit, local).await
+    /// The groups whose replica on this node does not follow its leader. Serves `ListDiverged`.
+    pub(crate) async fn diverged(&self) -> Result<Vec<GroupId>> {
+        let directory = self.directory.clone();
+        let listed = blocking(move || {
+            let is_marked = |id: &GroupId| {
+                let marker = wallaby_replica::files::divergence_marker(ClusterId(id.0));
+                directory.replica(*id).join(marker).exists()
+            };
+            let groups = directory.replicas()?.into_iter();
+            std::io::Result::Ok(groups.filter(is_marked).collect())
+        });
+        listed.await.map_err(DatabaseError::unavailable)
     }
 
-    /// Opens and describes this node's replica, if it is intact. Serves [`Examine`].
-    pub(crate) async fn examine(&self, request: Examine) -> Result<Option<Survivor>> {
-        let key = request.key;
-        let unusable = |cause: DatabaseError| {
+    pub(crate) async fn describe_on(
+        &self,
+        roster: &Roster,
+        name: &str,
+        request: &Describe,
+    ) -> Result<Option<Survivor>> {
+        let local = Box::pin(self.describe(request.clone()));
+        let limit = if request.reads_file || !request.sought.is_empty() {
+            COPY_TIMEOUT
+        } else {
+            DESCRIBE_TIMEOUT
+        };
+        roster.call_or(name, request, limit, local).await
+    }
+
+    /// Describes this node's replica, if it is intact. Serves [`Describe`].
+    pub(crate) async fn describe(&self, request: Describe) -> Result<Option<Survivor>> {
+        let described = match (request.key, request.reads_file) {
+            (None, false) => describe_log(&self.default, request.sought, false).await,
+            (None, true) => self.describe_default_file().await,
+            (Some(key), false) => self.describe_named_log(key, request).await,
+            (Some(key), true) => self.describe_named_file(key).await,
+        };
+        described.map_err(|cause| {
             DatabaseError::Unavailable(format!(
                 "node {} cannot read its replica ({cause}); repair or stop that node",
                 self.nodes.own()
             ))
-        };
-        if request.reads_file {
-            return self.examine_file(key).await.map_err(unusable);
-        }
+        })
+    }
+
+    async fn describe_named_log(
+        &self,
+        key: GroupKey,
+        request: Describe,
+    ) -> Result<Option<Survivor>> {
         let guard = match self.table.open(key, IfBroken::Retry).await {
             Err(Rejection::Broken) => return Ok(None),
-            opened => opened.map_err(|why| unusable(why.into()))?,
+            opened => opened?,
         };
         let members = guard.group().members();
-        let may_have_quorum = !request.is_alone
+        let may_have_quorum = request.awaits_leader
             || guard.group().has_leader()
             || members.iter().filter(|member| member.voter).count() == 1;
-        let has_quorum = may_have_quorum && guard.catch_up(QUORUM_TIMEOUT).await.is_ok();
-        guard
-            .archiving()
-            .applied_state()
-            .map_err(|error| unusable(error.into()))?;
-        let Some(last) = guard.group().last_position() else {
-            return Ok(None);
-        };
-        let history = read_history(Database::clone(&guard), request.sought).await;
-        let history = history.map_err(|error| unusable(error.into()))?;
-        if !may_have_quorum {
+        let has_quorum = may_have_quorum
+            && guard.group().divergence().is_none()
+            && guard.catch_up(QUORUM_TIMEOUT).await.is_ok();
+        let survivor = describe_log(&guard, request.sought, has_quorum).await?;
+        if !guard.group().has_leader() {
             // No leader will close the replica, and the next recovery may need the capacity.
             let replica = guard.into_replica();
             self.table
                 .abandon_if(&replica, || !replica.has_guards())
                 .await;
         }
-        Ok(Some(Survivor {
-            last: (last.term, last.node, last.index),
-            has_quorum,
-            file: None,
-            history,
-        }))
+        Ok(survivor)
     }
 
-    async fn examine_file(&self, key: GroupKey) -> Result<Option<Survivor>> {
+    async fn describe_named_file(&self, key: GroupKey) -> Result<Option<Survivor>> {
         let lock = self.table.lock(key, Need::Takeover).await?;
         let dir = self.directory.replica(key.id);
-        let read = blocking(move || {
+        blocking(move || {
             let _lock = lock;
-            let describe = |file: Salvage| Some((file.last_commit()?, Reach::of_file(&file)));
-            Salvage::read(&dir).map(|file| file.and_then(describe))
-        });
-        let last = match read.await {
-            Err(wallaby_pages::Error::Corrupt { .. }) => None,
-            read => read.map_err(DatabaseError::unavailable)?,
+            describe_file(&dir, ClusterId(key.id.0))
+        })
+        .await
+    }
+
+    async fn describe_default_file(&self) -> Result<Option<Survivor>> {
+        let dir = self.default.config().data_dir.clone();
+        let Some(quarantine) = blocking(move || rebuild::quarantine(&dir)).await else {
+            return Ok(None);
         };
-        Ok(last.map(|((at, hash), file)| {
-            let end = Commit::new(ClusterId(key.id.0), at, hash);
-            Survivor {
-                last: (at.term, at.node, at.index),
-                has_quorum: false,
-                file,
-                history: Some(History {
-                    applied: end,
-                    end,
-                    time_us: 0,
-                    has_sought: false,
-                }),
+        let cluster = self.default.archiving().applied_state()?.cluster;
+        let read = || blocking(move || describe_file(&quarantine, cluster));
+        self.default_file.get_or_try_init(read).await.cloned()
+    }
+
+    /// Closes a named replica for good, and moves it where nothing deletes it. Serves [`SetAside`].
+    pub(crate) async fn set_aside(&self, request: SetAside) -> Result<()> {
+        let key = request.key;
+        let lock = self.table.lock(key, Need::Takeover).await?;
+        let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
+        let changed = super::changed(self.nodes.own());
+        blocking(move || {
+            let _lock = lock;
+            let end = scrub_files::log_end(&directory.replica(key.id), key.id).ok();
+            if request.last_index.is_some_and(|last| end > Some(last)) {
+                return Err(changed);
             }
-        }))
+            let moved = directory.set_aside(key.id, &request.aside.to_string());
+            moved.map_err(DatabaseError::unavailable)?;
+            table.handle(key, Event::Scanned(Condition::Broken));
+            Ok(())
+        })
+        .await
     }
 }
 
-/// Follows the log to its end as a salvage would. Returns `None` if the log is purged meanwhile.
+async fn describe_log(
+    database: &Database,
+    sought: Vec<Mark>,
+    has_quorum: bool,
+) -> Result<Option<Survivor>> {
+    let state = database.archiving().applied_state()?;
+    // This is read first, so that a later commit never seems to be part of the history.
+    let Some(last) = database.group().last_position() else {
+        return Ok(None);
+    };
+    let history = match state.data {
+        Some(_) => read_history(database.clone(), sought).await?,
+        None if database.config().shares_heartbeats => None,
+        // The default database's files may be in the quarantine.
+        None => return Ok(None),
+    };
+    Ok(Some(Survivor {
+        last: Some((last.term, last.node, last.index)),
+        has_quorum,
+        has_diverged: database.group().divergence().is_some(),
+        catalog: state.settings.catalog.map(|it| GroupId(it.group.0)),
+        history,
+    }))
+}
+
+/// Follows the log to its end as a salvage would, and notes the states that are `sought`.
 async fn read_history(
     database: Database,
-    sought: Option<Commit>,
+    sought: Vec<Mark>,
 ) -> Result<Option<History>, RequestError> {
-    let snapshot = database.snapshot_reader().await?;
-    let manifest = snapshot.manifest();
+    let manifest = database.snapshot_reader().await?.manifest().clone();
     let state = database.archiving().applied_state()?;
     let Some(data) = manifest.data else {
         return Ok(None);
     };
     let commit = move |position, hash| Commit::new(state.cluster, position, hash);
-    let applied = commit(data, manifest.hash);
-    let applied_index = manifest.applied.index;
-    let mut fence = Fence::at(Some(manifest.applied), Some(data));
-    drop(snapshot);
+    let process = manifest.version_vector.process_at(data.index);
+    let decided = Mark::exact(commit(data, manifest.hash), process);
     let mut history = History {
-        applied,
-        end: applied,
-        time_us: state.time.0,
-        has_sought: false,
+        vector: manifest.version_vector,
+        ..History::ending_with(decided, state.time.0)
     };
+    let applied = manifest.applied.index;
+    let mut fence = Fence::at(Some(manifest.applied), Some(data));
+    let first = sought.iter().map(|mark| mark.commit.index()).min();
+    let mut after = first.map_or(applied, |first| first.max(state.purged).min(applied));
     blocking(move || {
-        let mut after = sought.map_or(applied_index, |sought| {
-            sought.index().max(state.purged).min(applied_index)
-        });
         while let Some(deltas) = database.archiving().logged_after(after, READ_BYTES)? {
             if deltas.last == after {
                 return Ok(Some(history));
@@ -253,26 +305,77 @@ async fn read_history(
                     continue;
                 };
                 // A delta names the commit that it follows, which may have been purged itself.
-                history.has_sought |= header
-                    .base
-                    .is_some_and(|base| Some(commit(base, header.hash_before)) == sought);
-                if position.index > applied_index
+                let base = header.base.map(|base| State {
+                    index: Some(base.index),
+                    hash: header.hash_before.0,
+                });
+                let is_new = |base: &State| {
+                    sought.iter().any(|mark| base.matches(mark.state()))
+                        && history.earlier.len() < FOUND_MAX
+                };
+                history.earlier.extend(base.filter(is_new));
+                if position.index > applied
                     && fence.evaluate(&header, position) == FenceDecision::Accept
                 {
-                    history.end = commit(position, header.hash_after);
+                    let end = commit(position, header.hash_after);
+                    history.end = Mark::exact(end, Some(header.process()));
                     history.time_us = header.time.0;
+                    history.vector.record(&header, position.index);
                 }
             }
             after = deltas.last;
-            if history.has_sought {
-                after = after.max(applied_index);
-            }
         }
-        Ok(None)
+        Err(RequestError::Busy(
+            "its log was purged meanwhile".to_owned(),
+        ))
     })
     .await
 }
 
+/// Verifies and describes a database whose log is lost. Blocks.
+fn describe_file(dir: &Path, group: ClusterId) -> Result<Option<Survivor>> {
+    let file = match Salvage::read(dir) {
+        Err(wallaby_pages::Error::Corrupt { .. }) => None,
+        read => read.map_err(DatabaseError::unavailable)?,
+    };
+    let Some((file, (at, hash))) = file
+        .as_ref()
+        .zip(file.as_ref().and_then(Salvage::last_commit))
+    else {
+        return Ok(None);
+    };
+    let (settings, vector) = wallaby_replica::files::settings(dir).unwrap_or_default();
+    let passed = file.earlier_hashes().map(|hash| State {
+        index: None,
+        hash: hash.0,
+    });
+    let earlier = Vec::from_iter(passed);
+    let is_exact = earlier.is_empty();
+    let end = Mark {
+        commit: Commit::new(group, at, hash),
+        is_exact,
+        process: vector.process_at(at.index).filter(|_| is_exact),
+    };
+    let wal = dir.join(StartLock::FILE_NAME).with_extension("sqlite-wal");
+    let written = wal.metadata().and_then(|wal| wal.modified()).ok();
+    let written_us = written.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let written_us = written_us.and_then(|time| u64::try_from(time.as_micros()).ok());
+    let time_us = written_us.filter(|_| !is_exact);
+    Ok(Some(Survivor {
+        last: None,
+        has_quorum: false,
+        has_diverged: false,
+        catalog: settings.catalog.map(|it| GroupId(it.group.0)),
+        history: Some(History {
+            earlier,
+            vector,
+            ..History::ending_with(end, time_us.unwrap_or(settings.last_commit.0))
+        }),
+    }))
+}
+
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-const EXAMINE_TIMEOUT: Duration = Duration::from_secs(30);
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 256 << 10;
+/// A state matches several times if the database returns to it, or if a commit has many chunks.
+const FOUND_MAX: usize = 4096;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use wallaby_archive::timestamp;
-use wallaby_host::{DatabaseError, RecoverFrom, RestorePoint, Seed, TokenAccess};
+use wallaby_host::{DatabaseError, RestorePoint, Seed, TokenAccess};
 use wallaby_runtime::auth::{SessionLevel, SessionOptions};
 use wallaby_transport::GroupId;
 
@@ -60,14 +60,6 @@ struct Configuration {
 struct Restore {
     timestamp: Option<String>,
     position: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct Recovery {
-    pub(crate) from: Option<RecoverFrom>,
-    #[serde(default)]
-    pub(crate) if_needed: bool,
 }
 
 impl Creation {

@@ -1,5 +1,5 @@
 //! The platform API under `/v1/organizations/ANY/databases`, which manages named databases and
-//! their tokens. It follows Turso's, and adds `undelete`, `restore`, `recover` and `timelines`.
+//! their tokens. It follows Turso's, and adds `undelete`, `restore` and `timelines`.
 
 use std::time::SystemTime;
 
@@ -7,7 +7,7 @@ use http::uri::Authority;
 use http::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 
-use wallaby_api::databases::{Configuration, Database, Parent, Recovered, Restored, Token, Undo};
+use wallaby_api::databases::{Configuration, Database, Parent, Restored, Token, Undo};
 use wallaby_host::{DatabaseError, DatabaseRecord};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
@@ -16,7 +16,7 @@ use crate::auth::error::AuthError;
 use crate::auth::origin::request_authority;
 use crate::encoding::date::timestamp;
 use crate::encoding::json;
-use crate::encoding::platform::{self, Creation, Recovery};
+use crate::encoding::platform::{self, Creation};
 use crate::server::body::{self, Body};
 use crate::server::forward::Dispatched;
 use crate::server::parameters::Parameters;
@@ -42,7 +42,6 @@ enum Operation {
     RevokeTokens,
     RotateKey,
     Undelete,
-    Recover,
     Restore,
 }
 
@@ -124,7 +123,6 @@ impl Operation {
             ("POST", [_, "auth", "rotate"]) => Self::RevokeTokens,
             ("POST", [_, "undelete"]) => Self::Undelete,
             ("POST", [_, "restore"]) => Self::Restore,
-            ("POST", [_, "recover"]) => Self::Recover,
             _ => return None,
         };
         Some((operation, rest.first().copied().unwrap_or_default()))
@@ -202,11 +200,6 @@ impl Call<'_> {
                 json!({ "database": self.describe(&*admin.undelete(name).await?) })
             }
             Operation::Restore => return self.restore(body).await,
-            Operation::Recover => {
-                let Recovery { from, if_needed } = platform::parse(body)?;
-                let message = admin.recover(name, from, if_needed).await?;
-                json!(Recovered { message })
-            }
         }))
     }
 

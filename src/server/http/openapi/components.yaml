@@ -150,19 +150,6 @@ components:
             properties:
               timestamp: {type: string, format: date-time}
               position: {type: string, description: From the response to an earlier restore}
-    Recovery:
-      required: true
-      content:
-        application/json:
-          schema:
-            type: object
-            properties:
-              from:
-                enum: [survivor, archive]
-                description: By default, the copy that provably continues the others
-              if_needed:
-                type: boolean
-                description: A database with a quorum yields a null `message` instead of status 400
     Statements:
       required: true
       content: {application/json: {schema: {$ref: '#/components/schemas/Statements'}}}

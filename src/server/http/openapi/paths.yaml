@@ -459,6 +459,34 @@ paths:
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
         '504': {$ref: '#/components/responses/TimedOut'}
+  /recover:
+    post:
+      operationId: recover
+      summary: Plan the recovery of the databases without a quorum, or perform that of one
+      security: [basic: [databases, remove], {}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              additionalProperties: false
+              properties:
+                lost: {description: The IDs of the lost nodes., type: array, items: {type: string}}
+                database: {description: By default all., type: [string, 'null']}
+                from:
+                  description: A node's ID, `archive` or `survivor`, if no copy has all commits.
+                  type: [string, 'null']
+                confirmed:
+                  description: Two values from the plan. Without them, nothing is changed.
+                  type: [object, 'null']
+                  required: [digest, aside]
+                  additionalProperties: false
+                  properties: {digest: {type: string}, aside: {type: integer, minimum: 0}}
+      responses:
+        '200': {$ref: '#/components/responses/Object'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '503': {$ref: '#/components/responses/Unavailable'}
   /init:
     post:
       operationId: init
@@ -709,19 +737,6 @@ paths:
       summary: Restore a database in place; `undo` is the request that reverts this
       security: [bearer: [databases], basic: [databases], {}]
       requestBody: {$ref: '#/components/requestBodies/Restore'}
-      responses:
-        '200': {$ref: '#/components/responses/Object'}
-        '4XX': {$ref: '#/components/responses/Rejected'}
-        '503': {$ref: '#/components/responses/Unfinished'}
-  /v1/organizations/{organization}/databases/{database}/recover:
-    parameters:
-      - $ref: '#/components/parameters/organization'
-      - $ref: '#/components/parameters/database'
-    post:
-      operationId: recoverDatabase
-      summary: Recover a database or `_catalog` without a quorum; `message` states the possible loss
-      security: [bearer: [databases], basic: [databases], {}]
-      requestBody: {$ref: '#/components/requestBodies/Recovery'}
       responses:
         '200': {$ref: '#/components/responses/Object'}
         '4XX': {$ref: '#/components/responses/Rejected'}

@@ -120,6 +120,7 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
         | At::Mount
         | At::Promote
         | At::Reap
+        | At::Recover
         | At::Remove
         | At::Scrub
         | At::SetCapture(_)

@@ -41,7 +41,7 @@ pub(crate) fn validate(
         }
         Endpoint::Remove => "timeout, redirect",
         Endpoint::Snapshot => "trailing_logs",
-        Endpoint::Init | Endpoint::Reap => "no parameters",
+        Endpoint::Init | Endpoint::Reap | Endpoint::Recover => "no parameters",
         Endpoint::Scrub => "database, after",
         Endpoint::Leader if method != Method::GET => "wait, timeout",
         Endpoint::ActiveRequests if method != Method::GET => "timeout",

@@ -35,8 +35,8 @@ use crate::auth::origin::OriginError;
 use crate::console::{user, web};
 use crate::handlers::{
     active_requests, backup, changes, databases, download_snapshot, init, leader, load,
-    maintenance, mount, nodes, promotion, readiness, removal, scrub, statements, statistics,
-    syntax, upgrade,
+    maintenance, mount, nodes, promotion, readiness, recover, removal, scrub, statements,
+    statistics, syntax, upgrade,
 };
 use crate::server::activity::RequestContext;
 use crate::server::audit::AuditedRequest;
@@ -571,6 +571,7 @@ async fn dispatch_other(
             hrana::handler::handle(server, api, parameters, &routed.client, request).await
         }
         Endpoint::DownloadSnapshot => download_snapshot::handle(server).await,
+        Endpoint::Recover => recover::handle(server, routed.route, request).await,
         Endpoint::Init => init::handle(server, request, caller).await,
         Endpoint::Leader => leader::handle(server, parameters, request, caller).await,
         Endpoint::Licenses => web::licences(),

@@ -40,6 +40,7 @@ pub(crate) enum Endpoint {
     Events,
     Finalize,
     Init,
+    Recover,
     History,
     Hrana(Api),
     /// Responds with 200 and no body.
@@ -173,7 +174,9 @@ impl Route {
             | At::Statistics
             | At::Status => Scope::Database,
             At::Probe | At::Version => Scope::Constant,
-            At::Finalize | At::Init | At::Promote | At::Remove | At::Scrub => Scope::Membership,
+            At::Finalize | At::Init | At::Promote | At::Recover | At::Remove | At::Scrub => {
+                Scope::Membership
+            }
             At::Console
             | At::Databases
             | At::Events
@@ -234,6 +237,7 @@ impl Route {
                 | Endpoint::Load
                 | Endpoint::Mount
                 | Endpoint::Promote
+                | Endpoint::Recover
                 | Endpoint::Remove
                 | Endpoint::Sql
                 | Endpoint::Statements(_)
@@ -263,7 +267,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 48] = [
+pub const ROUTES: [Route; 49] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -298,6 +302,7 @@ pub const ROUTES: [Route; 48] = [
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
     exact("/init", &["POST"], &[Permission::Join, Permission::Load], Endpoint::Init).json(),
+    exact("/recover", &["POST"], &[Permission::Databases, Permission::Remove], Endpoint::Recover).json(),
     exact("/finalize", &["POST"], &[Permission::Remove], Endpoint::Finalize),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
     exact("/statistics", &["GET", "DELETE"], &[Permission::Statements], Endpoint::Statistics)

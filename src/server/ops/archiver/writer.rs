@@ -477,7 +477,7 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
         };
         return Some(Problem::critical(
             format!(
-                "this cluster archives to timeline {id}, but {cause}. The nodes in peers.json lack \
+                "this cluster archives to timeline {id}, but {cause}. The surviving nodes lack \
                  the commits of timeline {timeline} after index {index}"
             ),
             format!(

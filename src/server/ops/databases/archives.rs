@@ -11,10 +11,11 @@ use wallaby_archive::{
     TimelineId, TimelineTree, Window, log, timestamp, windows_json,
 };
 use wallaby_host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
-use wallaby_wal::{ClusterId, CommitTime};
+use wallaby_wal::{ClusterId, CommitTime, Settings};
 
 use crate::archiver::ArchiveOptions;
 use wallaby_replica::AppliedState;
+use wallaby_replica::rebuild::FileState;
 use wallaby_transport::GroupId;
 
 /// The archive of `--auto-restore`. It is opened for each use: a deleted database may need it weeks
@@ -55,6 +56,25 @@ impl Archives {
         Ok(downloaded)
     }
 
+    pub(super) fn download_default(
+        &self,
+        path: &Path,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<FileState, Error> {
+        let empty = || Error::OutOfReach("the archive has no commit".to_owned());
+        let tree = timelines(self.own()?, None)?.ok_or_else(empty)?;
+        let id = restorable(&tree)?.ok_or_else(empty)?;
+        let restored = wallaby_archive::restore(&tree, Some(id), Target::Newest, path, progress)?;
+        Ok(FileState {
+            data: restored.commit.ok_or_else(empty)?,
+            index: restored.index,
+            settings: Settings {
+                last_commit: restored.time,
+                ..restored.settings
+            },
+        })
+    }
+
     /// Describes the timelines in the cluster's own archive. An ancestor of the default timeline
     /// ends at its branch point, as it does for a restore.
     pub(super) fn windows(&self, uuid: Option<DatabaseId>) -> Result<Option<Value>, Error> {
@@ -79,10 +99,10 @@ impl Archives {
 
     pub(super) fn examine(
         &self,
-        uuid: DatabaseId,
+        source: Option<DatabaseId>,
         sought: &[Commit],
     ) -> Result<Option<ArchivedCopy>, Error> {
-        let Some(tree) = timelines(self.own()?, Some(uuid))? else {
+        let Some(tree) = timelines(self.own()?, source)? else {
             return Ok(None);
         };
         let Some(id) = restorable(&tree)? else {
@@ -97,17 +117,15 @@ impl Archives {
             .ok_or_else(corrupt)?;
         let end = last_commit(&state).ok_or_else(corrupt)?;
         let mut found = Vec::new();
-        for commit in sought {
-            if *commit == end || has_commit(&tree, timeline, *commit)? {
-                found.push(*commit);
-            }
+        for commit in sought.iter().filter(|commit| **commit != end) {
+            found.extend(find_commit(&tree, timeline, *commit)?);
         }
         let is_successor = |group: &GroupId| {
             timeline.tagged(TagKind::Restored(ClusterId(group.0))) == Some(end.index())
         };
         let groups = sought.iter().map(|commit| commit.group());
         Ok(Some(ArchivedCopy {
-            timeline: id.0.into(),
+            catalog: state.settings.catalog.map(|it| GroupId(it.group.0)),
             end,
             time: state.time,
             found,
@@ -306,22 +324,49 @@ fn last_commit(state: &State) -> Option<Commit> {
     Some(Commit::new(state.cluster, state.data()?, state.hash))
 }
 
-/// Whether the history of `newest` provably has `commit`.
-fn has_commit(tree: &TimelineTree, newest: &Timeline, commit: Commit) -> Result<bool, Error> {
+/// Looks in the history of `newest` for a commit with the hash of `sought`, at its index or soon
+/// after. The index of a replica without its log is only a lower bound.
+fn find_commit(
+    tree: &TimelineTree,
+    newest: &Timeline,
+    sought: Commit,
+) -> Result<Option<Commit>, Error> {
     for (timeline, end) in tree.lineage(newest) {
-        if writer(timeline) != Some(commit.group()) || commit.index() > end {
+        if writer(timeline) != Some(sought.group()) || sought.index() > end {
             continue;
         }
         // The oldest state names its last commit, although the log of that commit is not stored.
         let created_at = timeline.record.as_ref().map(|record| record.start_index);
         let oldest = created_at.max(timeline.tagged(TagKind::WindowStart));
-        match log::state_at(&timeline.store, commit.index().max(oldest.unwrap_or(0))) {
-            Ok(state) if last_commit(&state) == Some(commit) => return Ok(true),
+        let first = sought.index().max(oldest.unwrap_or(0));
+        let is_sought = |state: &State| state.hash == sought.hash() && state.data_index() <= end;
+        match search(&timeline.store, first, is_sought) {
+            Ok(Some(state)) => return Ok(last_commit(&state)),
             Err(error) if !error.is_defect() => return Err(error),
             _ => {}
         }
     }
-    Ok(false)
+    Ok(None)
+}
+
+fn search(
+    store: &Store,
+    first: u64,
+    is_sought: impl Fn(&State) -> bool,
+) -> Result<Option<State>, Error> {
+    let state = log::state_at(store, first)?;
+    if is_sought(&state) {
+        return Ok(Some(state));
+    }
+    let segments = log::segments(store, first, first + SEARCHED_ENTRIES)?;
+    for segment in segments.iter().take(SEARCHED_OBJECTS) {
+        let batch = log::read(store, segment.name)?;
+        let found = batch.commits().find(|it| it.index > first && is_sought(it));
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
 }
 
 /// The default timeline or, if that was lost during its first upload, its nearest ancestor.
@@ -346,3 +391,7 @@ fn record_successor(tree: Result<Option<TimelineTree>, Error>, group: GroupId) {
         tracing::warn!(%error, "cannot record the recovery of a database in the archive");
     }
 }
+
+const SEARCHED_ENTRIES: u64 = 1024;
+/// Each costs a request to the store.
+const SEARCHED_OBJECTS: usize = 32;

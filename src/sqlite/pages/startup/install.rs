@@ -188,7 +188,11 @@ fn mark_unreadable(lock: &StartLock) -> Result<(), Error> {
 }
 
 /// Reads the whole main file and hashes every page. An unreadable page gets a zero hash.
-pub(crate) fn hashes_of(lock: &StartLock, page_size: PageSize) -> Result<PageHashes, Error> {
+///
+/// # Errors
+///
+/// Returns `Io` if the size of the file is unknown.
+pub fn hashes_of(lock: &StartLock, page_size: PageSize) -> Result<PageHashes, Error> {
     let bytes = lock.file().metadata().map(|metadata| metadata.len());
     let bytes = bytes.map_err(|e| Error::io("stat", lock.path(), e))?;
     let pages = u32::try_from(bytes / u64::from(page_size.bytes())).unwrap_or(u32::MAX);

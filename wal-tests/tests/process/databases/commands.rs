@@ -174,10 +174,15 @@ fn shell_keeps_its_database_and_status_leads_to_recovery() {
     cluster.wait("the problem", |_| {
         cli.attempt("status", 1, "Databases (1): acme")
     });
-    cli.expect("database recover acme", 1, "will be lost");
-    let recover = "database recover acme -yes -json";
+    cli.expect(
+        "database recover acme -yes",
+        1,
+        "`wallaby recover` has replaced",
+    );
+    cli.expect("recover -lost node1 acme", 1, "are lost");
+    let recover = "recover -lost node1 -yes -json acme";
     cluster.wait("the recovery", |_| {
-        cli.attempt(recover, 0, r#"{"message":"Recovered"#)
+        cli.attempt(recover, 0, r#"{"recovered":["acme"]}"#)
     });
     wait_rows(&mut cluster, 1, "acme", &["acme"]);
 }

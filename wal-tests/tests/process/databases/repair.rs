@@ -34,13 +34,20 @@ fn assert_unavailable(cluster: &ProcessCluster, node: usize, name: &str) {
     assert!(rows.is_err(), "{name} serves without a quorum: {rows:?}");
 }
 
+fn try_recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
+    let output =
+        process::run(&[&["recover", "-yes", "-host", cluster.address(0)], arguments].concat());
+    let printed = format!("{output:?}");
+    if output.status.success() {
+        Ok(printed)
+    } else {
+        Err(printed)
+    }
+}
+
 #[track_caller]
 fn recover(cluster: &mut ProcessCluster, name: &str) {
-    let (path, body) = (format!("/{name}/recover"), json!({ "from": "survivor" }));
-    cluster.wait("the recovery", |cluster| {
-        let response = api(cluster.address(0), "POST", &path, &body);
-        (response.status == 200).then_some(()).ok_or(response.body)
-    });
+    cluster.wait("the recovery", |cluster| try_recover(cluster, &[name]));
 }
 
 #[test]
@@ -143,11 +150,11 @@ fn database_with_only_corrupt_replicas_is_never_available() {
         let output = process::run(&["status", "-host", cluster.address(0)]);
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(!text.contains("Available: yes"), "{text}");
-        let is_lost = text.contains("acme") && text.contains("database recover");
+        let is_lost = text.contains("acme") && text.contains("wallaby recover");
         is_lost.then_some(()).ok_or(text)
     });
     cluster.wait("the recovery to mention rescued copies", |cluster| {
-        let body = api(cluster.address(0), "POST", "/acme/recover", &json!({})).body;
+        let body = try_recover(cluster, &["acme"]).unwrap_err();
         body.contains("rescued").then_some(()).ok_or(body)
     });
 }
@@ -191,14 +198,14 @@ fn lost_quorum_is_reported_and_recovered_on_command() {
     let (mut cluster, [lost, _]) = asleep(["lost", "sound"]);
     let address = cluster.address(0).to_owned();
     let token = token(&address, "lost");
-    let body = json!({ "from": "survivor" });
-    assert_eq!(api(&address, "POST", "/sound/recover", &body).status, 400);
+    let needless = try_recover(&cluster, &["-from=survivor", "sound"]).unwrap();
+    assert!(needless.contains("Nothing was changed"), "{needless}");
     for node in 0..2 {
         fs::remove_dir_all(replica_dir(&cluster, node, &lost)).unwrap();
     }
     assert_unavailable(&cluster, 2, "lost");
     insert(&cluster, 0, "sound", "unaffected");
-    cluster.wait_problem(0, "available", &[r#"["lost"]"#, "database recover"]);
+    cluster.wait_problem(0, "available", &[r#"["lost"]"#, "wallaby recover"]);
     let list = process::run(&["database", "list", "-host", &address]).stdout;
     let list = String::from_utf8(list).unwrap();
     let rows = list
@@ -250,9 +257,8 @@ fn catalog_without_a_quorum_is_recovered_on_command() {
     let valid = token(&address, "acme");
     // The last change goes through the survivor, which therefore has all of them.
     delete(cluster.address(2), "deleted");
-    let recover = || process::run(&["database", "recover", "_catalog", "-yes", "-host", &address]);
-    let needless = format!("{:?}", recover());
-    assert!(needless.contains("needs no recovery"), "{needless}");
+    let needless = try_recover(&cluster, &["_catalog"]).unwrap();
+    assert!(needless.contains("Nothing was changed"), "{needless}");
 
     (0..3).for_each(|node| cluster.kill(node));
     for node in 0..2 {
@@ -262,20 +268,13 @@ fn catalog_without_a_quorum_is_recovered_on_command() {
     assert_eq!(api(&address, "GET", "", &Value::Null).status, 503);
     cluster.wait("the status to name the command", |_| {
         let status = format!("{:?}", process::run(&["status", "-host", &address]));
-        let is_named = status.contains("_catalog") && status.contains("database recover");
+        let is_named = status.contains("_catalog") && status.contains("wallaby recover");
         is_named.then_some(()).ok_or(status)
     });
 
     // The cluster has no archive.
-    let chosen = api(
-        &address,
-        "POST",
-        "/_catalog/recover",
-        &json!({ "from": "archive" }),
-    );
-    assert_eq!(chosen.status, 400);
-    let recovered = recover();
-    assert!(recovered.status.success(), "{recovered:?}");
+    try_recover(&cluster, &["-from=archive", "_catalog"]).unwrap_err();
+    try_recover(&cluster, &["_catalog"]).unwrap();
     wait_settled(&mut cluster);
     for node in cluster.addresses() {
         let write = |token| {

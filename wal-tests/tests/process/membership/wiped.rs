@@ -6,7 +6,7 @@ use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::scratch;
 
-use crate::membership::{add, name, raft_addr, status, wait_roles, write};
+use crate::membership::{add, raft_addr, status, wait_roles, write};
 
 const ALL: [(&str, &str); 3] = [("node1", "voter"), ("node2", "voter"), ("node3", "voter")];
 
@@ -149,20 +149,17 @@ fn assert_lost_quorum_is_named(survivor_leads: bool) {
     cluster.wait_problem(survivor, "leader", &["has no leader"]);
     cluster.start_node(wiped[1]);
     for node in 0..3 {
-        cluster.wait_problem(node, "leader", &["The quorum is lost", "peers.json"]);
+        cluster.wait_problem(node, "leader", &["The quorum is lost", "`wallaby recover`"]);
         cluster.wait_log(node, "The quorum is lost");
         let health = status(&cluster, node, "health").to_string();
         for wrong in ["Start the node", "rejected the join", "are running"] {
             assert!(!health.contains(wrong), "{health}");
         }
     }
-    wipe(&mut cluster);
-    cluster.stop(survivor);
-    let peers = json!([{"id": name(survivor), "address": raft_addr(&mut cluster, survivor)}]);
-    let file = cluster.data_dir(survivor).join("raft/peers.json");
-    fs::write(file, peers.to_string()).unwrap();
-    for node in [survivor, wiped[0], wiped[1]] {
-        cluster.start_node(node);
+    let recover = ["recover", "-yes", "-host", cluster.address(wiped[0])];
+    let output = wal_tests::process::run(&recover);
+    assert!(output.status.success(), "{output:?}");
+    for node in 0..3 {
         cluster.wait_ready(node);
         let rows = cluster
             .client()

@@ -474,9 +474,7 @@ fn recovered_databases_continue_their_archives() {
         let toggle_outage = || (name == "survivor").then(|| archive.toggle_outage());
         toggle_outage();
         cluster.wait("the recovery", |it| {
-            let path = format!("/{name}/recover");
-            let response = api(it.address(0), "POST", &path, &json!({ "from": name }));
-            (response.status == 200).then_some(()).ok_or(response.body)
+            super::recover::recover(it, &["-yes", "-from", name, name])
         });
         expect_rows(&mut cluster, name, &[1]);
         toggle_outage();

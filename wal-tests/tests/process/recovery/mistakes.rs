@@ -27,7 +27,7 @@ pub(super) fn command(cluster: &ProcessCluster, arguments: &[&str]) -> String {
 
 /// Waits until the status fails with `cause`, and returns the next text in backticks.
 #[track_caller]
-fn remedy(cluster: &mut ProcessCluster, cause: &str) -> String {
+pub(super) fn remedy(cluster: &mut ProcessCluster, cause: &str) -> String {
     cluster.wait(cause, |cluster| {
         let output = fixture::status(cluster).err().ok_or("the status passes")?;
         let quoted = output
@@ -50,7 +50,7 @@ fn find(cluster: &ProcessCluster, node: usize, pattern: &str) -> Vec<PathBuf> {
 }
 
 /// Kills a node, so that its last commits are only in its WALs, and deletes all its logs.
-fn lose_logs(cluster: &mut ProcessCluster, node: usize) {
+pub(super) fn lose_logs(cluster: &mut ProcessCluster, node: usize) {
     cluster.kill(node);
     assert_eq!(find(cluster, node, "*.log"), [] as [PathBuf; 0]);
     for segment in find(cluster, node, "*.seg") {
@@ -63,37 +63,6 @@ fn assert_refuses_to_start(cluster: &mut ProcessCluster, node: usize, reason: &s
     cluster.start_node(node);
     assert!(!cluster.wait_end(node).success());
     cluster.wait_log(node, reason);
-}
-
-#[test]
-fn cluster_without_logs_continues_from_its_newest_files() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    create(cluster.address(0), "acme");
-    for row in 1..=3 {
-        if row == 2 {
-            command(&cluster, &["status", "-wait"]);
-            lose_logs(&mut cluster, 2);
-        }
-        insert(&mut cluster, "default", row);
-        insert(&mut cluster, "acme", row);
-    }
-    let bearer = token(cluster.address(0), "acme");
-    (0..2).for_each(|node| lose_logs(&mut cluster, node));
-    (0..3).for_each(|node| cluster.start_node(node));
-    let peers = remedy(&mut cluster, "Remedy: Stop all nodes");
-    kill_all(&mut cluster);
-    for node in 0..3 {
-        fs::write(cluster.data_dir(node).join("raft/peers.json"), &peers).unwrap();
-    }
-    start(&mut cluster);
-    expect_rows(&mut cluster, "default", &[1, 2, 3]);
-    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
-    let output = command(&cluster, &["database", "recover", "-all", "-yes"]);
-    assert_contains(&output, "only the lost logs");
-    expect_rows(&mut cluster, "acme", &[1, 2, 3]);
-    assert_eq!(status_with(&mut cluster, &bearer), 200);
-    command(&cluster, &["status", "-wait"]);
-    cluster.assert_identical();
 }
 
 #[test]
@@ -118,17 +87,8 @@ fn file_with_a_corrupt_log_wins_over_a_stale_survivor() {
         fixture::flip_bit(segments.iter().max().unwrap(), 20);
     }
     start(&mut cluster);
-    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
-    cluster.wait("the recovery", |it| {
-        printed(&run(&[
-            "database",
-            "recover",
-            "acme",
-            "-yes",
-            "-host",
-            it.address(0),
-        ]))
-    });
+    cluster.wait_problem(0, "available", &["acme", "wallaby recover"]);
+    command(&cluster, &["recover", "-yes", "acme"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
 }
 
@@ -147,7 +107,7 @@ fn recovery_without_space_for_a_copy_can_be_repeated() {
     fixture::write_peers_file(&cluster);
     disk.leave_free(36 << 20);
     start(&mut cluster);
-    let recover = ["database", "recover", "-all", "-yes"];
+    let recover = ["recover", "-yes"];
     let output = run(&[&recover[..], &["-host", cluster.address(0)]].concat());
     let error = printed(&output).unwrap_err();
     assert_contains(&error, "node1 is unchanged");
@@ -183,7 +143,7 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
     cluster.kill(0);
     start(&mut cluster);
     assert_eq!(fixture::rows(&mut cluster), [1, 2, 3]);
-    command(&cluster, &["database", "recover", "-all", "-yes"]);
+    command(&cluster, &["recover", "-yes"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
     fixture::wait_healthy(&mut cluster);
     archive.run(&["verify"]).unwrap();
@@ -702,8 +662,8 @@ fn sleepers_that_went_back_in_time_never_outvote_the_current_one() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[SLEEPY]);
     go_back_in_time(&mut cluster, &[1, 2], false);
     let printed = remedy(&mut cluster, "No majority");
-    assert_eq!(printed, "wallaby database recover --all");
-    command(&cluster, &["database", "recover", "-all", "-yes"]);
+    assert_contains(&printed, "wallaby recover --host");
+    command(&cluster, &["recover", "-yes"]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
 }
 

@@ -124,14 +124,53 @@ fn expect_report_and_recover(mut cluster: ProcessCluster) {
     }
 }
 
+/// Keeps the history of the first node.
 #[track_caller]
 fn recover(cluster: &mut ProcessCluster) {
-    kill_all(cluster);
-    fixture::write_peers_file(cluster);
-    cluster.start_node(0);
-    cluster.wait_problem(0, "available", &["acme", "recover --all"]);
-    command(cluster, &["database", "recover", "-all", "-yes"]);
+    // Only the other nodes know their new addresses, if they have moved.
+    printed(&run(&[
+        "recover",
+        "-yes",
+        "-from=node1",
+        "-host",
+        cluster.address(1),
+    ]))
+    .unwrap();
     command(cluster, &["status", "-wait-seconds=60"]);
+}
+
+#[test]
+fn diverged_histories_need_a_choice_and_the_other_one_is_kept() {
+    let mut cluster = majority_on_old_snapshots(false);
+    start_elsewhere(&mut cluster);
+    cluster.start_node(0);
+    cluster.wait_problem(1, "divergence", &["node1", "`wallaby recover`", "acme"]);
+    let plan = super::recover::recover(&cluster, &["-yes"]).unwrap_err();
+    for name in BOTH {
+        assert_contains(
+            &plan,
+            &format!("Cannot recover {name}: the copies have diverged"),
+        );
+    }
+    let plan = command(&cluster, &["recover", "-yes", "-from=node2"]);
+    command(&cluster, &["status", "-wait-seconds=60"]);
+    cluster.assert_identical();
+    let aside = plan.split_once("replaced-").unwrap().1.split('.').next();
+    let aside = cluster
+        .data_dir(0)
+        .join(format!("replaced-{}", aside.unwrap()));
+    let group = record(cluster.address(0), "acme")["group_id"].take();
+    for (name, dir) in [("default", ""), ("acme", group.as_str().unwrap())] {
+        assert_eq!(
+            fixture::rows_in(&aside.join(dir).join("db.sqlite"), "t"),
+            [1, 2]
+        );
+        let address = at(cluster.address(0), name);
+        let rows = cluster
+            .client()
+            .query(&address, "linearizable", "SELECT v FROM t WHERE v = 2");
+        assert_eq!(rows, Ok(Vec::new()));
+    }
 }
 
 #[test]

@@ -177,14 +177,6 @@ fn named_database_incidents(drill: &mut Drill<'_>) {
     drill.follow("A named database was deleted");
     assert_contains(&drill.sql(acme, "SELECT v FROM t"), "4711");
 
-    drill.destroy(&["data2", "data3"]);
-    drill.nodes.remove("data1");
-    drill.sh(r#"echo '[{"id": "1", "address": "localhost:4002"}]' > data1/raft/peers.json"#);
-    drill.sh("wallaby serve -node-id 1 -http-addr localhost:4001 -raft-addr localhost:4002 -archive \"$ARCHIVE\" data1 &");
-    drill.wait_problem("acme");
-    drill.follow("A named database has lost its quorum");
-    assert_contains(&drill.sql(acme, "SELECT v FROM t"), "4711");
-
     drill.sh("until wallaby verify -database acme \"$ARCHIVE\"; do sleep 0.5; done");
     drill.sh("wallaby database delete acme -purge -yes");
     drill.sh("until wallaby verify -database acme \"$ARCHIVE\" 2>&1 | grep 'no database named'; do sleep 0.5; done");
@@ -223,7 +215,6 @@ fn runbook_works_against_s3() {
     drill.follow("A node is lost");
 
     drill.destroy(&["data2", "data3"]);
-    drill.nodes.remove("data1");
     drill.follow("The quorum is lost");
 
     drill.destroy(&["data1", "data2", "data3"]);

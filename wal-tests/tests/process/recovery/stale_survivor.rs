@@ -15,7 +15,7 @@ use super::fixture::{self, Archive, assert_contains, printed};
 use super::init::{init, waiting};
 
 fn recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
-    let command = ["database", "recover", "-yes", "-host", cluster.address(0)];
+    let command = ["recover", "-yes", "-host", cluster.address(0)];
     printed(&run(&[&command, arguments].concat()))
 }
 
@@ -118,12 +118,8 @@ fn newer_archive_prevails_once_it_can_be_read() {
     archive.toggle_outage_of_databases();
     restart_alone(&mut cluster);
     fixture::insert(&mut cluster, 1);
-    let error = recover(&cluster, &["-all"]).unwrap_err();
-    for part in [
-        "node1 ends with",
-        "cannot be read",
-        "_catalog --from survivor",
-    ] {
+    let error = recover(&cluster, &[]).unwrap_err();
+    for part in ["node node1", "cannot be read", "--from survivor"] {
         assert_contains(&error, part);
     }
 
@@ -132,10 +128,14 @@ fn newer_archive_prevails_once_it_can_be_read() {
         let response = api(cluster.address(0), "GET", "", &Value::Null);
         (response.status == 200).then_some(()).ok_or(response.body)
     });
-    let output = recover(&cluster, &["-all"]).unwrap();
-    assert_contains(&output, "Recovered acme from the archive");
+    let output = recover(&cluster, &[]).unwrap();
+    let is_archived = |line: &&str| line.starts_with("acme") && line.contains("archive");
+    assert_contains(
+        output.lines().find(is_archived).unwrap(),
+        "continue from here",
+    );
     assert_work_is_kept(&mut cluster, &tokens, false);
-    assert_contains(&recover(&cluster, &["-all"]).unwrap(), "recovered: 0");
+    assert_contains(&recover(&cluster, &[]).unwrap(), "Nothing was changed");
     fixture::wait_healthy(&mut cluster);
 }
 
@@ -148,7 +148,7 @@ fn stale_catalog_is_completed_when_the_store_returns() {
     restart_alone(&mut cluster);
     recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
     assert_contains(
-        &recover(&cluster, &["-all"]).unwrap_err(),
+        &recover(&cluster, &[]).unwrap_err(),
         "may lack changes that only the archive has",
     );
     assert_contains(&recover(&cluster, &["acme"]).unwrap_err(), "cannot be read");
@@ -162,7 +162,7 @@ fn stale_catalog_is_completed_when_the_store_returns() {
     cluster.start_node(0);
     cluster.wait_log(0, "merged the archived catalog");
     cluster.wait_ready(0);
-    recover(&cluster, &["-all"]).unwrap();
+    recover(&cluster, &[]).unwrap();
     assert_work_is_kept(&mut cluster, &tokens, true);
     fixture::wait_healthy(&mut cluster);
 }
@@ -184,7 +184,7 @@ fn stale_catalog_repeats_a_rotation_of_the_signing_key() {
     recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
     archive.toggle_outage_of_databases();
     cluster.wait_log(0, "merged the archived catalog");
-    recover(&cluster, &["-all"]).unwrap();
+    recover(&cluster, &[]).unwrap();
     let statuses = [old, new].map(|it| super::mistakes::status_with(&mut cluster, &it));
     assert_eq!(statuses, [401, 200]);
 }
@@ -208,8 +208,8 @@ fn replicas_complete_a_stale_catalog_without_an_archive() {
     (1..3).for_each(|node| remove_catalog(&cluster, node));
     fixture::start(&mut cluster);
     assert_contains(
-        &recover(&cluster, &["-all"]).unwrap(),
-        "Recovered the catalog",
+        &recover(&cluster, &[]).unwrap(),
+        "Check the list of databases",
     );
     assert_work_is_kept(&mut cluster, &tokens, true);
     databases::wait_settled(&mut cluster);
@@ -225,7 +225,7 @@ fn member_that_missed_the_recovery_adds_its_revocations() {
     cluster.start_node(0);
     cluster.start_node(2);
     cluster.wait_ready(0);
-    recover(&cluster, &["_catalog", "-from", "survivor"]).unwrap();
+    recover(&cluster, &["-lost=node2", "-from=survivor", "_catalog"]).unwrap();
     assert_eq!(names(&cluster), ["acme", "gone"]);
 
     cluster.start_node(1);
@@ -317,9 +317,9 @@ fn newer_survivor_prevails_and_diverging_copies_need_a_choice() {
     archive.toggle_outage_of_databases();
     restart_alone(&mut cluster);
 
-    let error = recover(&cluster, &["-all"]).unwrap_err();
+    let error = recover(&cluster, &[]).unwrap_err();
     assert_contains(&error, "not recovered: split;");
-    assert_contains(&error, "No copy provably continues");
+    assert_contains(&error, "choose one with --from");
     expect_rows(&mut cluster, "ahead", &[1, 3, 4]);
     assert_eq!(
         record(cluster.address(0), "split")["group_id"],
@@ -332,7 +332,7 @@ fn newer_survivor_prevails_and_diverging_copies_need_a_choice() {
     );
     assert_contains(
         &recover(&cluster, &["split", "-from", "archive"]).unwrap(),
-        "the other copies",
+        "LOSE the commits",
     );
     expect_rows(&mut cluster, "split", &[1, 2]);
 }
@@ -363,14 +363,14 @@ fn returning_replica_is_adopted_unless_it_was_purged() {
     fs::remove_dir_all(&missed).unwrap();
     remove_catalog(&cluster, 0);
     fixture::start(&mut cluster);
-    recover(&cluster, &["-all", "-from", "survivor"]).unwrap();
+    recover(&cluster, &["-from", "survivor"]).unwrap();
     let purged = create_and_save(&mut cluster, "purged");
     fixture::start(&mut cluster);
     purge(&mut cluster, "purged");
 
     copy(&saved.path().join("missed"), &missed);
     copy(&saved.path().join("purged"), &purged);
-    recover(&cluster, &["-all"]).unwrap();
+    recover(&cluster, &[]).unwrap();
     assert_eq!(names(&cluster), ["missed"]);
     expect_rows(&mut cluster, "missed", &[1]);
 }
@@ -388,7 +388,7 @@ fn purged_database_does_not_return_from_the_archive_of_the_original() {
     cluster.stop(0);
     remove_catalog(&cluster, 0);
     fixture::start(&mut cluster);
-    recover(&cluster, &["-all"]).unwrap();
+    recover(&cluster, &[]).unwrap();
     assert_eq!(names(&cluster), [""; 0]);
 }
 
@@ -404,7 +404,7 @@ fn survivor_without_a_catalog_or_an_archive_is_told_the_way_out() {
     fixture::kill_all(&mut cluster);
     remove_catalog(&cluster, 0);
     restart_alone(&mut cluster);
-    assert_contains(&recover(&cluster, &["-all"]).unwrap_err(), "-from survivor");
-    recover(&cluster, &["-all", "-from", "survivor"]).unwrap();
+    assert_contains(&recover(&cluster, &[]).unwrap_err(), "-from survivor");
+    recover(&cluster, &["-from", "survivor"]).unwrap();
     expect_rows(&mut cluster, "acme", &[1]);
 }

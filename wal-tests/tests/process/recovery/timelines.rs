@@ -55,7 +55,7 @@ fn archiving_continues_after_peers_json_recovery() {
     archive.extend(&mut cluster, 3);
     assert_contains(
         &archive.run(&["verify"]).unwrap(),
-        "after peers.json recovery",
+        "after a recovery of the quorum",
     );
     assert_eq!(archive.restore(&["--at", &before]).unwrap().0, [1]);
 

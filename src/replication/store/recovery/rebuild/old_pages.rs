@@ -64,7 +64,7 @@ fn copy(dir: &Path, database: &Path) -> Result<Option<IncomingPages>, CopyError>
 }
 
 /// The page size from an SQLite database header, or `None` if the header is invalid.
-fn page_size(file: &File) -> Option<PageSize> {
+pub(super) fn page_size(file: &File) -> Option<PageSize> {
     let mut header = [0; 18];
     file.read_exact_at(&mut header, 0).ok()?;
     let [magic @ .., s0, s1] = header;

@@ -1,0 +1,229 @@
+//! `wallaby recover`: one command for a lost majority, lost logs and old volumes.
+
+use std::fs;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::{at, create, token, wait_settled};
+use wal_tests::process::{binary, run};
+use wal_tests::seed::{Random, seed};
+
+use super::databases::{expect_rows, expect_rows_at, insert};
+use super::fixture::{self, Archive, assert_contains, printed};
+use super::mistakes::{command, lose_logs, remedy, status_with};
+
+const BOTH: [&str; 2] = ["default", "acme"];
+
+pub(super) fn recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
+    let command = ["recover", "-wait-seconds=60", "-host", cluster.address(0)];
+    printed(&run(&[&command, arguments].concat()))
+}
+
+/// Waits until the status names `command` as a remedy, and runs that.
+#[track_caller]
+fn follow_status(cluster: &mut ProcessCluster, command: &str) -> String {
+    cluster.wait(command, |cluster| {
+        let status = fixture::status(cluster).err().unwrap_or_default();
+        let is_named = status.contains(&format!("`wallaby {command} --host "));
+        is_named.then_some(()).ok_or(status)
+    });
+    let arguments = Vec::from_iter(command.split(' ').skip(1).chain(["-yes"]));
+    recover(cluster, &arguments).unwrap()
+}
+
+/// Inserts a row into both databases, and waits until these nodes have applied it.
+fn replicate(cluster: &mut ProcessCluster, row: i64, nodes: &[usize]) {
+    let sql = json!([
+        "CREATE TABLE IF NOT EXISTS t(v INTEGER PRIMARY KEY)",
+        ["INSERT OR IGNORE INTO t VALUES(?)", row]
+    ]);
+    for name in BOTH {
+        cluster.wait("the row", |it| {
+            drop(it.client().execute(&at(it.address(nodes[0]), name), &sql));
+            nodes.iter().try_for_each(|node| {
+                let query = format!("SELECT v FROM t WHERE v = {row}");
+                let address = at(it.address(*node), name);
+                let mut rows = it.client().query(&address, "none", &query)?;
+                rows.pop().map(drop).ok_or_else(String::new)
+            })
+        });
+    }
+}
+
+fn start(nodes: usize, flags: &[&str]) -> ProcessCluster {
+    let flags = [flags, &["-database-replicas=5"]].concat();
+    let mut cluster = ProcessCluster::start(nodes, &Formation::Init, &flags);
+    create(cluster.address(0), "acme");
+    wait_settled(&mut cluster);
+    replicate(&mut cluster, 1, &Vec::from_iter(0..nodes));
+    cluster
+}
+
+fn replace(cluster: &mut ProcessCluster, nodes: &[usize]) {
+    for node in nodes {
+        fs::remove_dir_all(cluster.data_dir(*node)).unwrap();
+        cluster.start_node(*node);
+    }
+    cluster.wait_all_ready();
+    command(cluster, &["status", "-wait-seconds=60"]);
+    cluster.assert_identical();
+}
+
+#[test]
+fn lost_majority_must_be_named_and_the_plan_confirmed() {
+    let mut cluster = start(3, &[]);
+    let bearer = token(cluster.address(0), "acme");
+    assert_contains(&recover(&cluster, &[]).unwrap(), "Nothing was changed");
+    cluster.kill(2);
+    let error = recover(&cluster, &["-yes", "-lost=node2,node3"]).unwrap_err();
+    assert_contains(&error, "node node2 responds");
+    let output = recover(&cluster, &["-yes", "-lost=node3"]).unwrap();
+    assert_contains(&output, "Nothing was changed");
+
+    cluster.kill(1);
+    let error = recover(&cluster, &["-yes", "-lost=node3"]).unwrap_err();
+    assert_contains(&error, "node node2 does not respond");
+    let plan = recover(&cluster, &["-lost=node2,node3"]).unwrap_err();
+    for name in ["default", "_catalog", "acme"] {
+        let line = plan.lines().find(|line| line.starts_with(name));
+        assert_contains(line.unwrap_or(&plan), "continue from here");
+    }
+    assert!(!cluster.log_text(0).contains("restarting"));
+
+    let process = cluster.process_id(0);
+    follow_status(&mut cluster, "recover --lost node2,node3");
+    assert_eq!(cluster.process_id(0), process);
+    assert_eq!(status_with(&mut cluster, &bearer), 200);
+    replicate(&mut cluster, 2, &[0]);
+    let output = recover(&cluster, &["-yes", "-lost=node2,node3"]).unwrap();
+    assert_contains(&output, "Nothing was changed");
+
+    // A single old node that returns is rejected.
+    cluster.start_node(1);
+    assert!(!cluster.wait_end(1).success());
+    replace(&mut cluster, &[1, 2]);
+    BOTH.into_iter()
+        .for_each(|it| expect_rows(&mut cluster, it, &[1, 2]));
+}
+
+#[test]
+fn archive_that_continues_the_survivor_is_the_source() {
+    let archive = Archive::new();
+    let mut cluster = start(3, &["-archive", &archive.url]);
+    cluster.stop(0);
+    replicate(&mut cluster, 2, &[1, 2]);
+    let address = cluster.address(1).to_owned();
+    create(&address, "late");
+    wal_tests::databases::execute(&address, "late", "CREATE TABLE t AS SELECT 7 AS v");
+    for (name, rows) in [("default", &[1, 2][..]), ("acme", &[1, 2]), ("late", &[7])] {
+        archive.wait_rows(&mut cluster, &["-database", name], rows);
+    }
+    fixture::kill_all(&mut cluster);
+    cluster.start_node(0);
+    // A replacement has been started already.
+    fs::remove_dir_all(cluster.data_dir(1)).unwrap();
+    cluster.start_node(1);
+    cluster.wait_problem(0, "unreachable", &["without its data"]);
+
+    let output = recover(&cluster, &["-yes", "-json", "-lost=node3"]).unwrap();
+    let plan: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
+    let databases = plan["plan"]["databases"].as_array().unwrap();
+    assert_eq!(databases.len(), 4, "{output}");
+    for database in databases {
+        let archived = database["copies"].as_array().unwrap().last().unwrap();
+        assert_eq!(
+            (&archived["node"], &archived["fate"]),
+            (&Value::Null, &json!("source"))
+        );
+    }
+    let aside = format!("replaced-{}/db.sqlite", plan["plan"]["aside"]);
+    assert_eq!(fixture::rows_in(&cluster.data_dir(0).join(aside), "t"), [1]);
+    expect_rows(&mut cluster, "late", &[7]);
+    expect_rows(&mut cluster, "acme", &[1, 2]);
+    archive.extend(&mut cluster, 3);
+    replace(&mut cluster, &[2]);
+    archive.run(&["verify"]).unwrap();
+}
+
+#[test]
+fn cluster_without_logs_continues_from_its_newest_files() {
+    let archive = Archive::new();
+    for flags in [&[][..], &["-archive", &archive.url]] {
+        let mut cluster = start(3, flags);
+        let bearer = token(cluster.address(0), "acme");
+        command(&cluster, &["status", "-wait-seconds=60"]);
+        lose_logs(&mut cluster, 0);
+        replicate(&mut cluster, 2, &[1, 2]);
+        (1..3).for_each(|node| lose_logs(&mut cluster, node));
+        (0..3).for_each(|node| cluster.start_node(node));
+        assert_contains(&remedy(&mut cluster, "lost their logs"), "wallaby recover");
+        assert_contains(&follow_status(&mut cluster, "recover"), "without its log");
+        BOTH.into_iter()
+            .for_each(|it| expect_rows(&mut cluster, it, &[1, 2]));
+        assert_eq!(status_with(&mut cluster, &bearer), 200);
+        replace(&mut cluster, &[]);
+    }
+}
+
+/// The second of the two survivors has a row that the first lacks. Each round kills the command and
+/// a survivor when a survivor has reached another step.
+#[test]
+fn interrupted_recovery_can_be_repeated() {
+    let mut random = Random::new(seed());
+    let steps = [
+        (0, "an operator is recovering"),
+        (0, "setting the database aside"),
+        (1, "an operator is recovering"),
+        (1, "recovering the cluster with"),
+        (0, "the cluster has been recovered"),
+        (1, "bootstrapping the catalog"),
+    ];
+    let mut cluster = start(5, &[]);
+    cluster.kill(0);
+    replicate(&mut cluster, 2, &[1, 2, 3]);
+    // Without a leader, the first node stays behind.
+    fixture::kill_all(&mut cluster);
+    (0..2).for_each(|node| cluster.start_node(node));
+    cluster.wait_problem(
+        0,
+        "unreachable",
+        &["wallaby recover --lost node3,node4,node5"],
+    );
+    let arguments = ["-yes", "-lost=node3,node4,node5"];
+    for (node, text) in steps {
+        let count = |it: &ProcessCluster| it.log_text(node).matches(text).count();
+        let before = if node == 1 && text.contains("catalog") {
+            count(&cluster)
+        } else {
+            0
+        };
+        let mut call = Command::new(binary());
+        call.args(["recover", "-host", cluster.address(random.below(2))]);
+        let mut call = call.args(arguments).stdout(Stdio::null()).spawn().unwrap();
+        while count(&cluster) <= before && call.try_wait().unwrap().is_none() {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        call.kill().unwrap();
+        call.wait().unwrap();
+        let victim = random.pick(&[node, node, 1 - node]);
+        cluster.kill(victim);
+        cluster.start_node(victim);
+        cluster.wait("both survivors", |it| {
+            let plan = recover(it, &arguments[1..]).unwrap_or_else(|text| text);
+            let responds = plan.contains("DATABASE") || plan.contains("Nothing was changed");
+            responds.then_some(()).ok_or(plan)
+        });
+    }
+    recover(&cluster, &arguments).unwrap();
+    for (node, name) in [0, 1]
+        .into_iter()
+        .flat_map(|node| BOTH.map(|name| (node, name)))
+    {
+        let address = at(cluster.address(node), name);
+        expect_rows_at(&mut cluster, &address, &[1, 2]);
+    }
+    insert(&mut cluster, "acme", 3);
+    replace(&mut cluster, &[2, 3, 4]);
+}
