@@ -13,6 +13,7 @@ use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
+use crate::extraction;
 use crate::output::{print_json, print_line};
 use crate::switch::switch;
 use crate::transfer;
@@ -52,7 +53,7 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     {
         return Err(UsageError::WouldOverwrite(existing).into());
     }
-    print_json(&load(&cluster, file, tables, flags.replace, None)?);
+    print_json(&load(&cluster, file, tables, flags.replace, None, None)?);
     Ok(())
 }
 
@@ -121,7 +122,12 @@ pub(crate) fn load(
     tables: Option<&[String]>,
     replace: bool,
     archived: Option<&Settings>,
+    scratch: Option<&Path>,
 ) -> Result<Value, ClientError> {
+    let directory = tables.map_or(Ok(None), |names| extraction::extract(file, names, scratch))?;
+    let extracted = directory
+        .as_ref()
+        .map(|it| it.path().join(extraction::FILE));
     // The leader checks again, because tables may be created during the upload.
     let mut query = format!("?replace={replace}");
     if let Some(tables) = tables {
@@ -138,7 +144,8 @@ pub(crate) fn load(
         }
     }
     let is_additive = !replace && tables.is_none();
-    let (node, notices) = upload(cluster, &format!("/db/load{query}"), file, is_additive)?;
+    let sent = extracted.as_deref().unwrap_or(file);
+    let (node, notices) = upload(cluster, &format!("/db/load{query}"), sent, is_additive)?;
     let file = file.display();
     let console = match split_database(&node) {
         (node, Some(name)) => format!("{node}/console/?database={name}"),

@@ -17,6 +17,7 @@ mod connection;
 pub mod database;
 mod error;
 mod escape;
+mod extraction;
 pub mod import;
 pub mod init;
 pub mod leader;

@@ -71,7 +71,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         if flags.yes {
             import::guard_default(&mut cluster, &flags.cluster, tables)?;
         }
-        return load_backup(&cluster, Path::new(&flags.from), tables, flags.yes, None);
+        let (file, scratch) = (Path::new(&flags.from), flags.point.scratch.as_deref());
+        return load_backup(&cluster, file, tables, flags.yes, None, scratch);
     }
     let database = flags.cluster.database_name()?;
     let database = database.as_deref();
@@ -117,7 +118,8 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&tree, timeline, target, &file)?;
     let archived = tree.with_origin(restored.settings);
-    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived))?;
+    let scratch = Some(directory.path());
+    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived), scratch)?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
     }
@@ -266,6 +268,7 @@ pub(crate) fn load_backup(
     tables: Option<&[String]>,
     is_confirmed: bool,
     archived: Option<&Settings>,
+    scratch: Option<&Path>,
 ) -> Result<Value, ClientError> {
     import::check(file)?;
     let mut replace = is_confirmed;
@@ -278,5 +281,5 @@ pub(crate) fn load_backup(
         confirm(false, &format!("The restore will overwrite {existing}."))?;
         replace = true;
     }
-    import::load(cluster, file, tables, replace, archived)
+    import::load(cluster, file, tables, replace, archived, scratch)
 }

@@ -101,6 +101,22 @@ impl SourceFile {
             .map_or(self.opened.len(), |wal| wal.database_bytes)
     }
 
+    /// Whether some commits are only in the WAL.
+    #[must_use]
+    pub const fn has_wal(&self) -> bool {
+        self.wal.is_some()
+    }
+
+    /// Confirms what has been read since the file was opened.
+    ///
+    /// # Errors
+    ///
+    /// The file has changed, or cannot be read.
+    pub fn check_unchanged(&self) -> io::Result<()> {
+        let unchanged = self.is_unchanged()?.then_some(());
+        Ok(unchanged.ok_or(SourceError::Changed)?)
+    }
+
     /// Commits that were only appended to the WAL leave the indexed state intact.
     fn is_unchanged(&self) -> io::Result<bool> {
         if let Some(wal) = &self.wal
@@ -120,8 +136,8 @@ impl Read for SourceFile {
             None => self.main.read(buffer)?,
         };
         self.offset += count as u64;
-        if count == 0 && !self.is_unchanged()? {
-            return Err(SourceError::Changed.into());
+        if count == 0 {
+            self.check_unchanged()?;
         }
         Ok(count)
     }

@@ -1,6 +1,7 @@
 //! Dumps a database as SQL text in rqlite's format, which Wallaby and the sqlite3 shell can load.
 
 mod export;
+mod extract;
 mod literal;
 mod object;
 
@@ -20,6 +21,7 @@ use literal::{Quoted, literal};
 use wallaby_pages::{DatabaseImage, Error};
 
 pub(super) use export::{Sink, export};
+pub use extract::{ExtractError, extract_tables};
 pub(super) use object::Object;
 
 /// Effectively unlimited, because the consumer of the dump determines its speed.

@@ -52,7 +52,7 @@ pub use changes::record::{
 };
 pub use changes::recorder::Capture;
 pub use changes::spool::{CaptureLimits, RowSpool};
-pub use dump::{DumpError, dump, missing_table};
+pub use dump::{DumpError, ExtractError, dump, extract_tables, missing_table};
 pub use functions::extensions::{ExtensionError, Extensions};
 pub use functions::vector::{Vector, VectorError};
 pub use guard::cancellation::{CancelOnDrop, CancelToken};

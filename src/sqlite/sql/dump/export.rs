@@ -18,8 +18,9 @@ const COLUMNS_MAX: usize = 2000;
 /// The destination of an export.
 pub(crate) trait Sink {
     type Error: From<Failure>;
-    /// Whether this is the live database, which accepts writes to shadow tables but not to the
-    /// schema table. Other writes wait meanwhile, so no expression of the source is evaluated.
+    /// Whether this is the live database, or a file for it. That accepts writes to shadow tables
+    /// but not to the schema table. Other writes wait meanwhile, so no expression of the source is
+    /// evaluated.
     const IS_LIVE: bool;
 
     /// Receives a statement without its semicolon.

@@ -81,7 +81,7 @@ pub fn query_file(path: &Path, sql: &str) -> Result<Vec<String>, IntegrityError>
     Ok(strings(&open_immutable(path)?, sql, &[])?)
 }
 
-fn open_immutable(path: &Path) -> Result<Connection, IntegrityError> {
+pub(crate) fn open_immutable(path: &Path) -> Result<Connection, IntegrityError> {
     let bytes = path.as_os_str().as_bytes().iter();
     let escaped: String = bytes.map(|byte| format!("%{byte:02x}")).collect();
     // SQLite does not evaluate CHECK constraints in a read-only database.

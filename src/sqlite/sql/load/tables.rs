@@ -38,16 +38,8 @@ impl Tables {
         may_replace: bool,
         extensions: &Extensions,
     ) -> Result<Self, ValidationError> {
-        let mut tables = Object::all(&dump::open(path, extensions).map_err(from_database_error)?)?;
-        tables.retain(Object::is_user_table);
-        let is_missing = |name: &&String| !tables.iter().any(|table| table.is_named(name));
-        if let Some(missing) = names.iter().find(is_missing) {
-            let names = tables.iter().map(|table| table.display_name().into_owned());
-            let mut available: Vec<_> = names.collect();
-            available.sort();
-            let name = missing.clone();
-            return Err(ValidationError::NoSuchTable { name, available });
-        }
+        let objects = Object::all(&dump::open(path, extensions).map_err(from_database_error)?)?;
+        check_names(&objects, names)?;
         Ok(Self {
             path: path.to_owned(),
             names: names.to_owned(),
@@ -114,6 +106,18 @@ impl Tables {
         }
         Ok(notices)
     }
+}
+
+/// Fails unless each name is that of a table.
+pub(crate) fn check_names(objects: &[Object], names: &[String]) -> Result<(), ValidationError> {
+    let tables = || objects.iter().filter(|object| object.is_user_table());
+    let is_missing = |name: &&String| !tables().any(|table| table.is_named(name));
+    let Some(name) = names.iter().find(is_missing).cloned() else {
+        return Ok(());
+    };
+    let mut available = Vec::from_iter(tables().map(|table| table.display_name().into_owned()));
+    available.sort();
+    Err(ValidationError::NoSuchTable { name, available })
 }
 
 struct Target<'a> {

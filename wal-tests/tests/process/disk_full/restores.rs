@@ -1,6 +1,7 @@
 //! A database that fills most of its volumes is restored onto volumes of the same size.
 
 use std::io::Write as _;
+use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -14,6 +15,7 @@ use super::{Disk, MIB};
 /// The file has 64 MiB, and the reserve is 20 MiB.
 const ROWS: u64 = 8 << 10;
 const VOLUME_BYTES: u64 = 104 * MIB;
+const SMALL_TABLE: &str = "CREATE TABLE small AS SELECT 7 AS v";
 
 fn start(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
     let limits = [
@@ -46,12 +48,38 @@ fn wait_complete(cluster: &mut ProcessCluster, name: &str, file: &[u8]) {
     }
 }
 
+/// No node has space for an upload of the whole database.
+fn restore_small_table(cluster: &ProcessCluster, name: &str, source: &str) {
+    let host = cluster.address(0);
+    let table = ["-tables=small", "-yes", "-database", name, "-host", host];
+    let restored = run(&[&["restore", source], &table[..]].concat());
+    assert!(restored.status.success(), "{restored:?}");
+    assert_eq!(databases::query(host, name, "SELECT v FROM small")[0][0], 7);
+}
+
+/// Waits until the archive has the current pages, and returns them.
+fn wait_archived(cluster: &mut ProcessCluster, name: &str, url: &str, copy: &Path) -> Vec<u8> {
+    cluster.wait("the archive", |cluster| {
+        let address = databases::at(cluster.address(0), name);
+        cluster
+            .client()
+            .query(&address, "linearizable", "SELECT 1")?;
+        let live = cluster.client().snapshot(&address)?.bytes;
+        drop(std::fs::remove_file(copy));
+        let output = run(&["restore", "-database", name, url, copy.to_str().unwrap()]);
+        let is_current = std::fs::read(copy).is_ok_and(|it| it[100..] == live[100..]);
+        is_current.then_some(live).ok_or(format!("{output:?}"))
+    })
+}
+
 fn restore_with_one_copy(name: &str) {
     let dir = scratch::in_memory();
     let url = format!("file://{}", dir.path().join("archive").display());
     let Some((mut cluster, disks)) = start(&["-archive", &url]) else {
         return;
     };
+    let small = rusqlite::Connection::open(dir.path().join("1.db")).unwrap();
+    small.execute_batch(SMALL_TABLE).unwrap();
     let file = marked::file(dir.path(), 1, ROWS);
     let backup = dir.path().join("backup.gz");
     let mut gzip = GzEncoder::new(std::fs::File::create(&backup).unwrap(), Compression::none());
@@ -68,14 +96,11 @@ fn restore_with_one_copy(name: &str) {
     assert!(restored.status.success(), "{restored:?}");
     wait_complete(&mut cluster, name, &file);
     let copy = dir.path().join("copy.db");
-    cluster.wait("the archive", |_| {
-        drop(std::fs::remove_file(&copy));
-        let output = run(&["restore", "-database", name, &url, copy.to_str().unwrap()]);
-        let is_complete = copy
-            .metadata()
-            .is_ok_and(|it| it.len() == file.len() as u64);
-        is_complete.then_some(()).ok_or(format!("{output:?}"))
-    });
+    wait_archived(&mut cluster, name, &url, &copy);
+    for source in [&url, backup] {
+        restore_small_table(&cluster, name, source);
+    }
+    let file = wait_archived(&mut cluster, name, &url, &copy);
     let at = "-at=2020-01-01T00:00:00Z";
     let in_place = run(&["database", "restore", name, at, "-host", cluster.address(0)]);
     assert!(

@@ -108,6 +108,82 @@ fn restore_brings_back_a_dropped_table() {
     assert_eq!(node.dump(), before);
 }
 
+/// Each table needs something that a plain copy of its rows would lose.
+const UNUSUAL_TABLES: &str = "
+    CREATE TABLE gaps(v CHECK(v > 0), twice AS (v * 2) STORED, p REFERENCES other);
+    PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON;
+    INSERT INTO gaps(rowid, v) VALUES(5, -1), (9, CAST(x'ff00' AS TEXT));
+    CREATE UNIQUE INDEX partial ON gaps(abs(v)) WHERE v < 0;
+    CREATE TABLE counted(id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO counted VALUES(70);
+    DELETE FROM counted; CREATE TRIGGER g AFTER INSERT ON counted BEGIN DELETE FROM other; END;
+    CREATE TABLE keyed(k TEXT COLLATE NOCASE PRIMARY KEY) WITHOUT ROWID, STRICT;
+    INSERT INTO keyed VALUES('b'), ('A');
+    CREATE VIRTUAL TABLE boxes USING rtree(id, low, high); INSERT INTO boxes VALUES(1, 2, 3);
+    CREATE VIRTUAL TABLE bare USING fts5(v, content=''); INSERT INTO bare VALUES('one');
+    CREATE TABLE texts(v); INSERT INTO texts VALUES('one two');
+    CREATE VIRTUAL TABLE five USING fts5(v, content=texts); INSERT INTO five(five) VALUES('rebuild');
+    CREATE VIRTUAL TABLE four USING fts4(content=texts); INSERT INTO four(four) VALUES('rebuild');
+    CREATE TABLE other(id INTEGER PRIMARY KEY);";
+
+#[test]
+fn extracted_tables_load_like_those_of_the_whole_file() {
+    let dir = scratch::on_disk();
+    let [file, copy] = ["source.db", "copy.db"].map(|name| dir.path().join(name));
+    let source = rusqlite::Connection::open(&file).unwrap();
+    // The open connection keeps all commits in the WAL.
+    source.execute_batch("PRAGMA journal_mode=WAL").unwrap();
+    source.execute_batch(UNUSUAL_TABLES).unwrap();
+    source.execute("VACUUM INTO ?", [copy.to_str()]).unwrap();
+    let whole = std::fs::read(&copy).unwrap();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let node = Node::of(&cluster, 0);
+    node.load("tables=texts,other", &whole).unwrap();
+    let drop_all = |tables: &str| {
+        let dump = node.dump();
+        for table in tables.split(',') {
+            node.execute(&format!("DROP TABLE {table}"));
+        }
+        dump
+    };
+    for tables in ["gaps,COUNTED,keyed", "boxes,bare", "five,four"] {
+        node.load(&format!("tables={tables}"), &whole).unwrap();
+        let expected = drop_all(tables);
+        for file in [&file, &copy] {
+            let output = node.command(&["import", "-tables", tables, file.to_str().unwrap()]);
+            let output = output.unwrap();
+            assert!(!output.contains("warning"), "{output}");
+            assert!(!output.contains("--extensions-path"), "{output}");
+            assert_eq!(drop_all(tables), expected);
+        }
+    }
+    assert_eq!(std::fs::read(&copy).unwrap(), whole);
+}
+
+#[test]
+fn extraction_rejects_bad_tables_and_leaves_extensions_to_the_node() {
+    let dir = scratch::on_disk();
+    let file = dir.path().join("source.db");
+    let source = rusqlite::Connection::open(&file).unwrap();
+    let sql = "CREATE TABLE broken(v); INSERT INTO broken VALUES(1), (2);
+        CREATE TABLE fine(v); CREATE TABLE special(v TEXT COLLATE NOCASE);
+        PRAGMA writable_schema=ON; UPDATE sqlite_schema SET sql = replace(sql, 'NOCASE', 'local')";
+    source.execute_batch(sql).unwrap();
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let node = Node::of(&cluster, 0);
+    let import = |tables| node.command(&["import", "-tables", tables, file.to_str().unwrap()]);
+    assert_contains(&import("typo").unwrap_err(), "it has broken, fine, special");
+    let special = import("special").unwrap_err();
+    assert_contains(&special, "uploading the whole database");
+    assert_contains(&special, "wallaby: no such collation sequence: local");
+
+    // The page claims to have one row less, which a scan does not notice.
+    let mut bytes = std::fs::read(&file).unwrap();
+    bytes[4096 + 4] -= 1;
+    std::fs::write(&file, bytes).unwrap();
+    assert_contains(&import("broken").unwrap_err(), "corrupt");
+    import("fine").unwrap();
+}
+
 #[test]
 fn large_table_and_its_dump_load_in_bounded_memory() {
     if !are_installed(&["sqlite3"]) {
