@@ -306,6 +306,7 @@ async fn serve(
         .map(|options| Webhook::start(database, options));
     let mut options = http.options;
     options.queue = config.queue;
+    options.archive = stores.relay();
     options.reports.extend(reports(discovery, webhook.as_ref()));
     let maintenance = Maintenance::start(database, config.maintenance);
     let restorer = stores.restorer();

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use tokio::runtime::Handle;
-use wallaby_archive::{ArchiveKey, BackupStore, Store, redact};
+use wallaby_archive::{ArchiveKey, BackupStore, Relay, Store, redact};
 use wallaby_host::HostConfig;
 use wallaby_ops::{
     ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
@@ -74,6 +74,12 @@ impl Stores {
             restore_config,
             restorer,
         })
+    }
+
+    /// Serves the archive to the commands of administrators.
+    pub(crate) fn relay(&self) -> Option<Relay> {
+        let (store, options) = self.archive.as_ref()?;
+        Some(Relay::new(store.clone(), options.cluster_name.clone()))
     }
 
     /// Whether the initial database comes from a restore.

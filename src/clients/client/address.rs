@@ -5,6 +5,9 @@ use ureq::http::Uri;
 
 use crate::error::UsageError;
 
+/// The path of the platform API.
+pub(crate) const DATABASES: &str = "/v1/organizations/default/databases";
+
 /// Returns the base URL of a node, without a trailing slash, and any `user:password` in `host`.
 ///
 /// # Errors

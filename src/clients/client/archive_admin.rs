@@ -1,7 +1,7 @@
 //! `wallaby archive`: maintenance of an archive and its keys.
 //!
-//! The commands write to the archive, not to a node. They therefore also work when the cluster is
-//! lost, and a request survives a leader change.
+//! The commands write to the archive, which a node merely relays. With a URL they therefore also
+//! work when the cluster is lost, and a request survives a leader change.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,32 +16,41 @@ use wallaby_archive::{
 };
 
 use crate::archive_databases::{CATALOG_ID, Named, Outcomes, Output, in_parallel, query_catalog};
-use crate::archive_flags::{TimelineFlags, with_spinner};
+use crate::archive_flags::{TimelineFlags, load_timelines, with_spinner};
+use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
 use crate::output::{note, report};
 
 /// The flags of `wallaby archive`.
 #[derive(clap::Args)]
+#[command(mut_args(ClusterFlags::for_archives))]
 pub struct ArchiveFlags {
     /// The timeline.
     #[command(flatten)]
     pub source: TimelineFlags,
-    /// The database in the archive, which may be `default` (default: all).
-    #[arg(
-        long,
-        env = "WALLABY_DATABASE",
-        hide_env_values = true,
-        value_name = "NAME"
-    )]
-    pub database: Option<String>,
+    /// Connection settings, and the database.
+    #[command(flatten)]
+    pub cluster: ClusterFlags,
     /// How long `snapshot` waits for the next upload, and `select` for the cluster.
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     pub wait: u64,
     /// Action to perform.
     pub action: Action,
-    /// The URL of the archive or, for `keygen` and `identity`, the key file.
+    /// The URL of the archive (default: the cluster's, through a node) or, for `keygen` and
+    /// `identity`, the key file.
     #[arg(value_name = "URL|FILE")]
-    pub subject: String,
+    pub subject: Option<String>,
+}
+
+impl ArchiveFlags {
+    fn database(&self) -> Option<&str> {
+        self.cluster.database.as_deref()
+    }
+
+    fn store(&self) -> Result<Store, ClientError> {
+        let url = self.subject.as_deref();
+        self.source.store(url, &self.cluster, self.database())
+    }
 }
 
 /// An action of `wallaby archive`.
@@ -67,24 +76,30 @@ pub enum Action {
 /// # Errors
 /// The archive or the key file is not accessible, or the snapshot did not arrive in time.
 pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
-    let ArchiveFlags {
-        source, subject, ..
-    } = flags;
+    let subject = |what| {
+        flags
+            .subject
+            .as_deref()
+            .ok_or(UsageError::MissingSubject(what))
+    };
     match flags.action {
         Action::Snapshot => snapshot(flags)?,
         Action::Select => select(flags)?,
         Action::Acknowledge => acknowledge_all(flags)?,
         Action::Rename => {
-            let name = source
+            let name = flags
+                .source
                 .cluster_name
                 .as_ref()
                 .ok_or(UsageError::MissingClusterName)?;
-            name.assign(&Store::open(subject)?)?;
+            // Only the store's credentials may take an archive from another cluster.
+            name.assign(&Store::open(subject("the archive's URL")?)?)?;
             let text =
                 format!("Only a cluster with --cluster-name {name} can now use the archive.");
             report(text, &json!({ "cluster_name": name.to_string() }));
         }
         Action::Keygen => {
+            let subject = subject("the key file")?;
             ArchiveKey::generate(Path::new(subject))?;
             let text = format!(
                 "Wrote {subject}. Start every node with --archive-key {subject}, and keep a copy \
@@ -93,7 +108,7 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
             report(text, &json!({ "file": subject }));
         }
         Action::Identity => {
-            let key = ArchiveKey::read(Path::new(subject))?;
+            let key = ArchiveKey::read(Path::new(subject("the key file")?))?;
             let identities: Vec<_> = key.identities().collect();
             report(identities.join("\n"), &json!({ "identities": identities }));
         }
@@ -105,9 +120,8 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
 /// names the group of each database, whose timeline is selected too.
 fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let id = flags.source.id().ok_or(UsageError::MissingTimeline)?;
-    let database = flags.database.as_deref();
-    let store = flags.source.store(&flags.subject, database)?;
-    let timelines = flags.source.open(&flags.subject, database)?;
+    let (store, database) = (flags.store()?, flags.database());
+    let timelines = load_timelines(&store)?;
     let selected = timelines.choose(Some(id))?;
     let catalog = selected.head.and_then(|head| head.state?.settings.catalog);
     let catalog = catalog.filter(|_| database.is_none_or(str::is_empty));
@@ -221,8 +235,7 @@ fn select_group(store: &Store, group: Option<u128>) -> Result<(), wallaby_archiv
 }
 
 fn acknowledge_all(flags: &ArchiveFlags) -> Result<(), ClientError> {
-    let database = flags.database.as_deref();
-    let store = flags.source.store(&flags.subject, database)?;
+    let (store, database) = (flags.store()?, flags.database());
     let mut outcomes = Outcomes::begin(|output, progress| {
         progress("checking the recovery window");
         acknowledge(&store, flags.source.id(), output)
@@ -296,8 +309,7 @@ fn request_review(store: &Store) -> Result<(), wallaby_archive::Error> {
 }
 
 fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
-    let database = flags.database.as_deref();
-    let store = flags.source.store(&flags.subject, database)?;
+    let (store, database) = (flags.store()?, flags.database());
     let snapshots = SnapshotRequests {
         timeline: flags.source.id(),
         timeout: Duration::from_secs(flags.wait),

@@ -10,15 +10,17 @@ use wallaby_archive::{
     ArchiveKey, ClusterName, Restored, Store, Target, TimelineId, TimelineTree, Window, timestamp,
 };
 
+use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
+use crate::relay;
 
 /// Flags that identify a timeline of an archive.
 #[derive(clap::Args)]
 pub struct TimelineFlags {
-    /// The archive's timeline, as `wallaby restore URL --list` shows it (default: the latest).
+    /// The archive's timeline, as `wallaby restore --list` shows it (default: the latest).
     #[arg(long, value_name = "N")]
     pub timeline: Option<u32>,
-    /// The key file of an encrypted archive.
+    /// The key file of the encrypted archive at a URL.
     #[arg(long, value_name = "FILE")]
     pub archive_key: Option<PathBuf>,
     /// The --cluster-name that the archive must have or, for `wallaby archive rename`, receives.
@@ -27,23 +29,22 @@ pub struct TimelineFlags {
 }
 
 impl TimelineFlags {
-    /// Reads the timelines of a named database, or of the default one.
-    pub(crate) fn open(
+    /// Finds a named database, or the default one: at `url`, or else in the cluster's archive.
+    pub(crate) fn store(
         &self,
-        url: &str,
+        url: Option<&str>,
+        cluster: &ClusterFlags,
         database: Option<&str>,
-    ) -> Result<TimelineTree, ClientError> {
-        let store = self.store(url, database)?;
-        with_spinner(|progress| {
-            progress("reading the archive's timelines");
-            Ok(TimelineTree::load(&store.cached())?)
-        })
-    }
-
-    /// Finds a named database, or the default one.
-    pub(crate) fn store(&self, url: &str, database: Option<&str>) -> Result<Store, ClientError> {
-        let key = self.archive_key.as_deref().map(ArchiveKey::read);
-        let store = Store::open_database(url)?.with_key(key.transpose()?);
+    ) -> Result<Store, ClientError> {
+        let key = self.archive_key.as_deref();
+        let store = match url {
+            Some(url) => {
+                let key = key.map(ArchiveKey::read).transpose()?;
+                Store::open_database(url)?.with_key(key)
+            }
+            None if key.is_some() => return Err(UsageError::KeyWithoutUrl.into()),
+            None => relay::open(cluster)?,
+        };
         with_spinner(|progress| {
             progress("finding the database");
             if let Some(name) = self.cluster_name.as_ref().filter(|_| store.is_default()) {
@@ -51,6 +52,7 @@ impl TimelineFlags {
             }
             Ok(match database {
                 None | Some("" | "default") => store,
+                Some(name) if url.is_none() => relay::find_database(cluster, &store, name)?,
                 Some(name) => store.find_database(name)?,
             })
         })
@@ -107,6 +109,14 @@ impl RestorePointFlags {
     pub(crate) fn scratch_dir(&self) -> Result<TempDir, ClientError> {
         scratch_dir(self.scratch.as_deref())
     }
+}
+
+/// Reads the timelines of a database.
+pub(crate) fn load_timelines(store: &Store) -> Result<TimelineTree, ClientError> {
+    with_spinner(|progress| {
+        progress("reading the archive's timelines");
+        Ok(TimelineTree::load(&store.cached())?)
+    })
 }
 
 /// Creates a temporary directory, by default in the system's or else in the current one.

@@ -65,10 +65,6 @@ impl Cluster {
         flags: &ClusterFlags,
         database: Option<&str>,
     ) -> Result<Self, ClientError> {
-        let config = Agent::config_builder()
-            .http_status_as_error(false)
-            .timeout_connect(Some(CONNECT_TIMEOUT))
-            .build();
         let tls = Tls::new("--ca-cert", flags.ca_cert.as_deref()).map_err(UsageError::CaFile)?;
         let (mut nodes, authorization) = flags.nodes_and_authorization()?;
         let mut headers = Vec::from_iter(authorization.map(|value| ("authorization", value)));
@@ -84,7 +80,7 @@ impl Cluster {
             }
         }
         Ok(Self {
-            connection: Connection::new(config, tls, headers),
+            connection: Connection::new(config(None), tls, headers),
             nodes: RefCell::new(nodes),
         })
     }
@@ -107,6 +103,14 @@ impl Cluster {
         Self {
             connection: self.connection.detached(),
             nodes: RefCell::new(vec![node]),
+        }
+    }
+
+    /// Gives up on a response of which nothing arrives for `timeout`.
+    pub(crate) fn with_read_timeout(self, timeout: Duration) -> Self {
+        Self {
+            connection: self.connection.with_config(config(Some(timeout))),
+            ..self
         }
     }
 
@@ -306,6 +310,14 @@ impl Cluster {
         self.send(&Request::new(Method::GET, path, Content::Empty)?, read)
     }
 
+    /// Sends a request without a body, and leaves reading the response to the caller.
+    pub(crate) fn open_body(&self, method: Method, path: &str) -> Result<Body, ClientError> {
+        let request = Request::new(method, path, Content::Empty)?;
+        Ok(self
+            .send(&request, |response| Ok(response.into_body()))?
+            .content)
+    }
+
     fn send<T, R>(&self, request: &Request, read: R) -> Result<NodeResponse<T>, ClientError>
     where
         T: Send + 'static,
@@ -371,6 +383,14 @@ impl Cluster {
             thread::sleep(RETRY_INTERVAL);
         }
     }
+}
+
+fn config(read_timeout: Option<Duration>) -> ureq::config::Config {
+    Agent::config_builder()
+        .http_status_as_error(false)
+        .timeout_connect(Some(CONNECT_TIMEOUT))
+        .timeout_per_read(read_timeout)
+        .build()
 }
 
 fn parse_json(response: NodeResponse<String>) -> Result<NodeResponse<Value>, ClientError> {

@@ -105,6 +105,16 @@ impl ClusterFlags {
         Ok(name)
     }
 
+    /// For a command that covers all databases of an archive, and needs an administrator.
+    pub(crate) fn for_archives(flag: clap::Arg) -> clap::Arg {
+        let help = "The only database in the archive, which may be `default` (default: all)";
+        match flag.get_id().as_str() {
+            "database" => flag.help(help).value_parser(clap::value_parser!(String)),
+            "token" => flag.hide(true).value_parser(clap::value_parser!(String)),
+            _ => flag,
+        }
+    }
+
     /// Accepts a flag before or after an action, and hides those that administration ignores.
     pub(crate) fn for_admin_actions(flag: clap::Arg) -> clap::Arg {
         let is_ignored = ["database", "token"].contains(&flag.get_id().as_str());

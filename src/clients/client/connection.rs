@@ -77,6 +77,11 @@ impl Connection {
         Self::new(self.config.clone(), self.tls.clone(), self.headers.clone())
     }
 
+    /// A new pool with the same headers, and other settings.
+    pub(crate) fn with_config(self, config: Config) -> Self {
+        Self::new(config, self.tls, self.headers)
+    }
+
     /// The flag that cancels the active request when set.
     pub(crate) fn cancel_flag(&self) -> &Arc<AtomicBool> {
         &self.cancel_flag

@@ -8,8 +8,7 @@ use ureq::http::{Method, StatusCode};
 use wallaby_api::databases::{Configuration, Database, Replica, Restored};
 use wallaby_archive::timestamp;
 
-use crate::address;
-use crate::archive_flags::past_time;
+use crate::address::{self, DATABASES};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
@@ -19,8 +18,6 @@ use crate::prompt::confirm;
 use crate::switch::switch;
 use crate::table::table;
 use crate::transfer::await_load;
-
-const DATABASES: &str = "/v1/organizations/default/databases";
 
 /// The flags of `wallaby database`.
 #[derive(clap::Args)]

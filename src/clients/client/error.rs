@@ -27,7 +27,7 @@ pub enum ClientError {
         total: usize,
     },
     /// The archive lacks a database that belongs to it.
-    #[error("the archive lacks this database; run `wallaby archive snapshot URL`")]
+    #[error("the archive lacks this database; run `wallaby archive snapshot`")]
     ArchiveLacksDatabase,
     /// The archived catalog cannot be queried.
     #[error("cannot read the archived catalog of databases: {0}")]
@@ -103,6 +103,12 @@ pub enum ClientError {
     /// The node at this URL reports no status of change data capture.
     #[error("{0} is still starting, or the credentials lack the `status` permission")]
     NoChangeCapture(String),
+    /// No node of `--host` relays an archive. Carries the URL of the last one.
+    #[error(
+        "{0} has no --archive, or runs a release that does not relay it; name another node with \
+         --host, or give the archive's URL"
+    )]
+    NoRelay(String),
     /// `database recover` was called.
     #[error("`wallaby recover` has replaced this command; it shows its plan before it acts")]
     RecoverMoved,
@@ -162,9 +168,7 @@ pub enum ClientError {
     #[error(transparent)]
     Shell(#[from] ShellError),
     /// Defects cannot be acknowledged while the newest state depends on one of them.
-    #[error(
-        "the newest state depends on a defective object; run `wallaby archive snapshot URL` first"
-    )]
+    #[error("the newest state depends on a defective object; run `wallaby archive snapshot` first")]
     SnapshotRequired,
     /// The leader did not upload the requested snapshot in time.
     #[error(
@@ -256,7 +260,8 @@ pub enum UsageError {
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
         "{0} is a backup file; --at, --index, --timeline, --archive-key, --cluster-name, --list \
-         and an output file require an archive URL"
+         and an output file apply to an archive. To restore the cluster's archive to this file, \
+         use --output {0}"
     )]
     ArchiveOnly(String),
     /// A directory was given instead of a backup file or an archive URL.
@@ -289,6 +294,15 @@ pub enum UsageError {
     /// `--at` is malformed.
     #[error("invalid time {0:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00")]
     InvalidTime(String),
+    /// `--archive-key` was given for the cluster's own archive.
+    #[error("--archive-key needs the archive's URL; omit it to let the cluster use its own key")]
+    KeyWithoutUrl,
+    /// An action of `wallaby archive` lacks this argument.
+    #[error("missing argument: {0}")]
+    MissingSubject(&'static str),
+    /// `wallaby restore` has neither a source nor a state.
+    #[error("name a backup file, or a state of the cluster's archive with --at or --index")]
+    MissingState,
     /// `archive rename` has no name.
     #[error("give the new name with --cluster-name NAME")]
     MissingClusterName,
@@ -299,7 +313,7 @@ pub enum UsageError {
     #[error("missing node ID after the action; `wallaby members` lists the IDs")]
     MissingNode,
     /// `archive select` has no `--timeline`.
-    #[error("select needs --timeline N; `wallaby restore URL --list` shows the timelines")]
+    #[error("select needs --timeline N; `wallaby restore [URL] --list` shows the timelines")]
     MissingTimeline,
     /// The CA file is unreadable, or contains no usable certificate.
     #[error(transparent)]

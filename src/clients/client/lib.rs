@@ -25,6 +25,8 @@ pub mod members;
 pub mod output;
 mod prompt;
 pub mod recover;
+mod relay;
+mod remedy;
 mod request;
 pub mod restore;
 pub mod scrub;

@@ -10,7 +10,9 @@ use wallaby_archive::{
 };
 use wallaby_wal::Settings;
 
-use crate::archive_flags::{RestorePointFlags, print_windows, restored_json, with_spinner};
+use crate::archive_flags::{
+    RestorePointFlags, load_timelines, print_windows, restored_json, with_spinner,
+};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
@@ -40,10 +42,14 @@ pub struct RestoreFlags {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["to", "list"])]
     pub tables: Option<Vec<String>>,
-    /// Backup file (SQLite database or SQL dump), or archive URL as in --archive.
-    pub from: String,
-    /// Output file for a restore from an archive, or a directory to write restored.db into. Without
-    /// it, restore overwrites the live database after asking for confirmation.
+    /// Write the archived state to this file, or to restored.db in this directory, instead of
+    /// overwriting the live database.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "list", "tables"])]
+    pub output: Option<PathBuf>,
+    /// Backup file (SQLite database or SQL dump), or archive URL as in --archive (default: the
+    /// cluster's archive, through a node).
+    pub from: Option<String>,
+    /// The same as --output.
     pub to: Option<PathBuf>,
 }
 
@@ -58,34 +64,40 @@ pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
 
 /// Prints the outcome as text, and returns it as JSON, as the functions below do.
 fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
-    if !flags.from.contains("://") {
-        if let Ok(path) = std::fs::canonicalize(&flags.from)
+    let url = flags.from.as_deref();
+    let output = flags.output.as_ref().or(flags.to.as_ref());
+    if let Some(file) = url.filter(|from| !from.contains("://")) {
+        if let Ok(path) = std::fs::canonicalize(file)
             && path.is_dir()
         {
             return Err(UsageError::SourceIsDirectory(path).into());
         }
-        if flags.point.are_given() || flags.list || flags.to.is_some() {
-            return Err(UsageError::ArchiveOnly(flags.from.clone()).into());
+        if flags.point.are_given() || flags.list || output.is_some() {
+            return Err(UsageError::ArchiveOnly(file.to_owned()).into());
         }
         let (mut cluster, tables) = (Cluster::new(&flags.cluster)?, flags.tables.as_deref());
         if flags.yes {
             import::guard_default(&mut cluster, &flags.cluster, tables)?;
         }
-        let (file, scratch) = (Path::new(&flags.from), flags.point.scratch.as_deref());
+        let (file, scratch) = (Path::new(file), flags.point.scratch.as_deref());
         return load_backup(&cluster, file, tables, flags.yes, None, scratch);
+    }
+    if url.is_none() && !flags.point.are_given() && !flags.list && output.is_none() {
+        return Err(UsageError::MissingState.into());
     }
     let database = flags.cluster.database_name()?;
     let database = database.as_deref();
     if database.is_none() && flags.cluster.token.is_some() {
         return Err(UsageError::MissingDatabase.into());
     }
-    let tree = flags.point.source.open(&flags.from, database)?;
+    let target = flags.point.target()?;
+    let store = flags.point.source.store(url, &flags.cluster, database)?;
+    let tree = load_timelines(&store)?;
     let timeline = flags.point.source.id();
     if flags.list {
-        return list(&flags.from, &tree, timeline);
+        return list(&store, &tree, timeline);
     }
-    let target = flags.point.target()?;
-    if let Some(to) = &flags.to {
+    if let Some(to) = output {
         let file = if to.is_dir() {
             &to.join("restored.db")
         } else {
@@ -102,17 +114,17 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
         let file = file.display().to_string();
         return Ok(json!({ "file": file, "restored": restored_json(&restored) }));
     }
-    if database.is_none() && !Store::open_database(&flags.from)?.is_default() {
+    if database.is_none() && !store.is_default() {
         return Err(UsageError::MissingTarget.into());
     }
     let (mut cluster, tables) = (connect(&flags.cluster, database)?, flags.tables.as_deref());
     if flags.yes {
         import::guard_default(&mut cluster, &flags.cluster, tables)?;
     }
-    if flags.point.source.cluster_name.is_none() {
+    if let Some(url) = url.filter(|_| flags.point.source.cluster_name.is_none()) {
         // Only the status of the default database has the cluster's name.
         let default = Cluster::for_database(&flags.cluster, Some("default"))?;
-        check_name(&flags.from, &default)?;
+        check_name(url, &default)?;
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
@@ -232,7 +244,7 @@ impl Setting {
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.
 fn list(
-    url: &str,
+    store: &Store,
     tree: &TimelineTree,
     timeline: Option<TimelineId>,
 ) -> Result<Value, ClientError> {
@@ -245,7 +257,7 @@ fn list(
         .filter(|candidate| timeline.map_or(!candidate.is_expired(), |id| id == candidate.id()));
     let windows = wanted.map(|timeline| Window::of(timeline, u64::MAX, Depth::Listing));
     let windows = windows.collect::<Result<Vec<_>, _>>()?;
-    let name = ClusterName::of(&Store::open(url)?).unwrap_or_else(|error| {
+    let name = ClusterName::of(store).unwrap_or_else(|error| {
         warn(error);
         None
     });

@@ -59,7 +59,10 @@ pub struct StatusFlags {
 /// In the latter cases the status is still printed.
 pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     let cluster = Cluster::new(&flags.cluster)?;
-    let status = poll(&cluster, flags)?;
+    let mut status = poll(&cluster, flags)?;
+    for problem in status.health.iter_mut().flat_map(|it| &mut it.problems) {
+        problem.remedy = crate::remedy::with_connection(&problem.remedy, &flags.cluster);
+    }
     let stop = status.node_to_stop(flags);
     let verdict = status.outcome(flags);
     match (stop, &verdict) {

@@ -11,30 +11,27 @@ use wallaby_archive::{
 
 use crate::archive_databases::{CATALOG_ID, Outcomes, Output};
 use crate::archive_flags::{RestorePointFlags, print_windows, restored_json};
+use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::output::{note, warn};
 use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
 #[derive(clap::Args)]
+#[command(mut_args(ClusterFlags::for_archives))]
 pub struct VerifyFlags {
     /// The state for the trial restore.
     #[command(flatten)]
     pub point: RestorePointFlags,
-    /// The only database to verify, which may be `default` (default: all, and their catalog).
-    #[arg(
-        long,
-        env = "WALLABY_DATABASE",
-        hide_env_values = true,
-        value_name = "NAME"
-    )]
-    pub database: Option<String>,
+    /// Connection settings, and the database.
+    #[command(flatten)]
+    pub cluster: ClusterFlags,
     /// Check the recovery window only for missing objects, instead of downloading every object.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub quick: bool,
-    /// The URL of the archive, as in --archive.
-    pub archive: String,
+    /// The URL of the archive, as in --archive (default: the cluster's, through a node).
+    pub archive: Option<String>,
 }
 
 /// Verifies the selected databases, and records the results in the archive.
@@ -49,8 +46,8 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
         has_new_times: AtomicBool::new(false),
         write_error: OnceLock::new(),
     };
-    let database = flags.database.as_deref();
-    let store = source.store(&flags.archive, database)?;
+    let database = flags.cluster.database.as_deref();
+    let store = source.store(flags.archive.as_deref(), &flags.cluster, database)?;
     let mut outcomes = Outcomes::begin(|output, progress| {
         verifier.record(&store, verifier.verify(&store, output, progress))
     });

@@ -1,6 +1,7 @@
 //! The handlers of the data and administration endpoints.
 
 pub(crate) mod active_requests;
+pub(crate) mod archive;
 pub(crate) mod backup;
 pub(crate) mod changes;
 pub(crate) mod databases;

@@ -12,7 +12,8 @@ use crate::objects::ObjectClient;
 use crate::providers;
 
 /// The kind of store behind an archive URL.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, serde::Deserialize, Eq, PartialEq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum Backend {
     Azure,
     Directory(PathBuf),

@@ -33,7 +33,6 @@ impl Store {
     /// Fails like [`Self::open`].
     pub fn open_database(address: &str) -> Result<Self, Error> {
         let (location, query) = address.split_at(address.find('?').unwrap_or(address.len()));
-        let is_uuid = |id: &str| id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
         if let Some((folder, id)) = location.trim_end_matches('/').rsplit_once('/')
             && let Some((root, FOLDER)) = folder.rsplit_once('/')
             && is_uuid(id)
@@ -195,6 +194,10 @@ impl Store {
     fn label_path(&self) -> Path {
         self.prefix.clone().join("name")
     }
+}
+
+pub(crate) fn is_uuid(id: &str) -> bool {
+    id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
 }
 
 const FOLDER: &str = "databases";

@@ -162,9 +162,9 @@ pub(crate) fn decrypt<'a>(
     object: &str,
 ) -> Result<Box<dyn Read + 'a>, Error> {
     let failed = |error| Error::reading(object, error);
-    let mismatch = |what| Error::Key {
+    let mismatch = |what: &str| Error::Key {
         object: object.to_owned(),
-        what,
+        what: what.to_owned(),
     };
     let mut magic = [0; 8];
     stored.read_exact(&mut magic).map_err(failed)?;

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+use serde::{Deserialize, Serialize};
+
 /// An error of archiving or restoring. No variant contains credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -20,7 +22,7 @@ pub enum Error {
     /// Several timelines each have commits that the others lack. Carries their descriptions.
     #[error(
         "the archive has diverging timelines ({}). Make one the default with `wallaby archive \
-         select URL --timeline N`, or pass --timeline N to `wallaby restore`", .0.join("; ")
+         select [URL] --timeline N`, or pass --timeline N to `wallaby restore`", .0.join("; ")
     )]
     Ambiguous(Vec<String>),
     /// An object differs from what was stored.
@@ -54,7 +56,7 @@ pub enum Error {
         /// The object's key in the store.
         object: String,
         /// The mismatch, and what to do.
-        what: &'static str,
+        what: String,
     },
     /// The URL has only the page files that Litestream writes too.
     #[error(
@@ -112,6 +114,20 @@ pub enum Error {
 #[error("the store rejects conditional writes with status 501; set AWS_CONDITIONAL_PUT=disabled")]
 pub(crate) struct NoConditionalPut;
 
+/// Why a node could not relay a request.
+#[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum RelayFailure {
+    #[error("the object is missing")]
+    Missing,
+    #[error("{0}")]
+    Corrupt(String),
+    #[error("{0}")]
+    Key(String),
+    #[error("{0}")]
+    Other(String),
+}
+
 impl Error {
     /// Whether the store has rejected a write because it does not implement conditions.
     #[must_use]
@@ -157,13 +173,20 @@ impl Error {
         }
     }
 
+    /// Classifies the error of a request. A node that relays an object also reports its defects.
+    pub(crate) fn store(object: String, source: object_store::Error) -> Self {
+        let relayed = std::error::Error::source(&source).and_then(|cause| cause.downcast_ref());
+        match relayed.cloned() {
+            Some(RelayFailure::Corrupt(what)) => Self::Corrupt { object, what },
+            Some(RelayFailure::Key(what)) => Self::Key { object, what },
+            _ => Self::Store { object, source },
+        }
+    }
+
     /// Classifies an error that occurred while an object was being downloaded and decoded.
     pub(crate) fn reading(object: &str, error: io::Error) -> Self {
         match error.downcast::<object_store::Error>() {
-            Ok(source) => Self::Store {
-                object: object.to_owned(),
-                source,
-            },
+            Ok(source) => Self::store(object.to_owned(), source),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Self::corrupt(object, &"the object is truncated")
             }

@@ -61,6 +61,14 @@ impl ObjectClient {
         })
     }
 
+    pub(crate) fn relayed(store: impl ObjectStore) -> Self {
+        Self {
+            store: Arc::new(store),
+            multipart: None,
+            upload_failure: Arc::default(),
+        }
+    }
+
     pub(crate) fn upload_failure(&self) -> Option<String> {
         self.upload_failure
             .blocking_lock()

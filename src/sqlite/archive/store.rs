@@ -89,7 +89,15 @@ impl Store {
     /// runtime cannot be started.
     pub fn open(address: &str) -> Result<Self, Error> {
         let (backend, objects, prefix) = address::connect(address)?;
-        let url = redact(address);
+        Self::new(backend, objects, prefix, redact(address))
+    }
+
+    pub(crate) fn new(
+        backend: Backend,
+        objects: ObjectClient,
+        prefix: Path,
+        url: String,
+    ) -> Result<Self, Error> {
         let runtime = StoreRuntime::new().map_err(Error::file(url.as_ref()))?;
         Ok(Self {
             client: Arc::new(Client {
@@ -454,7 +462,7 @@ impl Store {
         self.request(path, head)
     }
 
-    fn fetch(&self, path: &Path) -> Result<GetResult, Error> {
+    pub(crate) fn fetch(&self, path: &Path) -> Result<GetResult, Error> {
         let get = async { optional(self.client.objects.get(path).await) };
         let found = self.request(path, get)?;
         found.ok_or_else(|| Error::Missing(self.display(path)))
@@ -488,10 +496,7 @@ impl Store {
         silent_since.lock().get_or_insert_with(Instant::now);
         let result = self.client.runtime.block_on(request);
         *silent_since.lock() = None;
-        result.map_err(|source| Error::Store {
-            object: self.display(path),
-            source,
-        })
+        result.map_err(|source| Error::store(self.display(path), source))
     }
 
     pub(crate) fn display(&self, path: &Path) -> String {

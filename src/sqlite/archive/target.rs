@@ -328,4 +328,4 @@ fn is_far_ahead(time: CommitTime, of: CommitTime) -> bool {
 /// Below this difference the leader's clock is trusted over the store's. S3 tolerates as much.
 const SKEW_MAX_US: u64 = 15 * 60 * 1_000_000;
 const SKEW_WARNING_US: u64 = 2_000_000;
-pub(crate) const SEE_LIST: &str = "`wallaby restore URL --list` shows what can be restored";
+pub(crate) const SEE_LIST: &str = "`wallaby restore [URL] --list` shows what can be restored";

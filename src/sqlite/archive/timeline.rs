@@ -124,10 +124,22 @@ impl Record {
             && Some(commit.time) <= timestamp::parse(&self.created_at)
     }
 
-    pub(crate) fn create(&self, store: &Store) -> Result<(), Error> {
+    fn encode(&self) -> Vec<u8> {
         let json = serde_json::to_string(self).expect("a record has only strings and numbers");
-        let text = format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes()));
-        match store.create_at(&path(store), text.into_bytes()) {
+        format!("{json}\n{:08x}\n", crc32fast::hash(json.as_bytes())).into_bytes()
+    }
+
+    /// The stored record as it would be without encryption, unless its anchor needs another key.
+    pub(crate) fn decrypted(store: &Store) -> Result<Vec<u8>, Error> {
+        let mut record = Self::read(store)?;
+        if let Some(state) = record.anchor.state(store) {
+            record.anchor = EmbeddedAnchor::new(&store.clone().with_key(None), state)?;
+        }
+        Ok(record.encode())
+    }
+
+    pub(crate) fn create(&self, store: &Store) -> Result<(), Error> {
+        match store.create_at(&path(store), self.encode()) {
             Err(Error::Exists(_)) if Self::read(store).is_ok_and(|found| found == *self) => Ok(()),
             result => result,
         }

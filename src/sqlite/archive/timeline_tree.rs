@@ -134,7 +134,7 @@ impl TimelineTree {
         match (id, &*self.tips()) {
             (Some(id), _) => self.timelines.get(&id).ok_or_else(|| {
                 Error::OutOfReach(format!(
-                    "the archive has no timeline {id}; see `wallaby restore URL --list`"
+                    "the archive has no timeline {id}; see `wallaby restore [URL] --list`"
                 ))
             }),
             (None, []) => Err(Error::Empty),

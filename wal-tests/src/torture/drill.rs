@@ -317,7 +317,7 @@ impl Drill {
                 }
                 let remedy = problem["remedy"].as_str().unwrap_or_default();
                 if self.has_clone && problem["databases"][0].is_null() {
-                    self.has_clone = !mistakes::select_as_printed(remedy);
+                    self.has_clone = !mistakes::select_as_printed(self.site.cluster(), remedy);
                 }
                 let remedy = remedy.to_lowercase();
                 let cluster = self.site.cluster();

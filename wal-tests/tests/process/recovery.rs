@@ -17,6 +17,7 @@ mod old_snapshots;
 mod random;
 #[cfg(target_os = "linux")]
 mod recover;
+mod relay;
 mod runbook;
 mod settings;
 #[cfg(target_os = "linux")]

@@ -323,6 +323,9 @@ components:
         X-Wallaby-Raft-Index: {required: true, schema: {type: integer}}
         X-Wallaby-Changes-Position: {required: true, schema: {type: string}}
       content: {application/octet-stream: {}, application/sql: {}}
+    Relayed:
+      description: Lines of JSON with the data between them, of which the last has the outcome.
+      content: {application/octet-stream: {}, application/json: {}}
     Pages:
       description: All pages in order. Nodes at the same index return the same bytes.
       headers:

@@ -905,6 +905,28 @@ paths:
       responses:
         '200': {$ref: '#/components/responses/History'}
         '4XX': {$ref: '#/components/responses/Rejected'}
+  /wallaby/archive:
+    get:
+      operationId: readArchive
+      summary: Describe this node's archive, or read and decrypt a part of it for a command
+      description: The parameters, such as `get=KEY`, and the bodies are not a public interface.
+      security: [basic: [backup, databases], {}]
+      responses: &relayed
+        '200': {$ref: '#/components/responses/Relayed'}
+        '4XX': {$ref: '#/components/responses/Rejected'}
+        '500': {$ref: '#/components/responses/Failed'}
+  /wallaby/archive/mark:
+    parameters: [{name: key, in: query, required: true, schema: {type: string}}]
+    put:
+      operationId: markArchive
+      summary: Store an empty object of `wallaby archive` or `wallaby verify` in the archive
+      security: [basic: [snapshot, databases], {}]
+      responses: *relayed
+    delete:
+      operationId: unmarkArchive
+      summary: Delete the mark of a failed verification, or of a rejected database
+      security: [basic: [snapshot, databases], {}]
+      responses: *relayed
   /wallaby/image:
     get:
       operationId: pages

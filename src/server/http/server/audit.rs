@@ -109,7 +109,8 @@ impl Drop for AuditedRequest {
 fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
     use Endpoint as At;
     match endpoint {
-        At::Backup
+        At::Archive
+        | At::Backup
         | At::Boot
         | At::Changes
         | At::DownloadSnapshot
@@ -147,7 +148,9 @@ fn is_administrative(endpoint: Endpoint, method: &Method) -> bool {
 }
 
 /// The parameters that determine what a request affects. Any other could be a client's secret.
-const LOGGED_PARAMETERS: [&str; 11] = [
+const LOGGED_PARAMETERS: [&str; 13] = [
+    "get",
+    "key",
     "replace",
     "fmt",
     "tables",

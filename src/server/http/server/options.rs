@@ -17,6 +17,8 @@ pub struct HttpOptions {
     pub allow_hosts: Vec<String>,
     /// The origin allowed to make cross-origin requests, or `*` for any. `None` allows none.
     pub allow_origin: Option<String>,
+    /// The archive that administrators can reach through this node.
+    pub archive: Option<wallaby_archive::Relay>,
     /// The maximum size of a request body in bytes. Larger requests get 413.
     pub body_bytes_max: usize,
     /// The maximum total size of buffered request bodies in bytes. Beyond it, requests get 503,
@@ -65,6 +67,7 @@ impl Default for HttpOptions {
         Self {
             allow_hosts: Vec::new(),
             allow_origin: None,
+            archive: None,
             body_bytes_max: 256 * 1024 * 1024,
             body_bytes_total_max: 512 * 1024 * 1024,
             body_read_timeout: Duration::from_secs(30),

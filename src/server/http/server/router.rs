@@ -34,7 +34,7 @@ use crate::auth::error::AuthError;
 use crate::auth::origin::OriginError;
 use crate::console::{user, web};
 use crate::handlers::{
-    active_requests, backup, changes, databases, download_snapshot, init, leader, load,
+    active_requests, archive, backup, changes, databases, download_snapshot, init, leader, load,
     maintenance, mount, nodes, promotion, readiness, recover, removal, scrub, statements,
     statistics, syntax, upgrade,
 };
@@ -548,6 +548,7 @@ async fn dispatch_other(
     let parameters = &routed.parameters;
     let caller = routed.client.caller().cloned();
     match routed.route.endpoint {
+        Endpoint::Archive => archive::handle(server, parameters, request.method()).await,
         Endpoint::Backup => {
             backup::handle(server, parameters, request.uri(), request.version(), caller).await
         }

@@ -31,6 +31,7 @@ pub struct Route {
 /// The handler of a route.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Endpoint {
+    Archive,
     Backup,
     Boot,
     Changes,
@@ -177,7 +178,8 @@ impl Route {
             At::Finalize | At::Init | At::Promote | At::Recover | At::Remove | At::Scrub => {
                 Scope::Membership
             }
-            At::Console
+            At::Archive
+            | At::Console
             | At::Databases
             | At::Events
             | At::History
@@ -267,7 +269,7 @@ const UNIFIED: Endpoint = Endpoint::Statements(RequestKind::Unified);
 
 /// All routes, in the order in which they are tried.
 #[rustfmt::skip]
-pub const ROUTES: [Route; 49] = [
+pub const ROUTES: [Route; 51] = [
     exact("/", &[], &[], Endpoint::Root),
     prefix("/console", &["GET", "HEAD"], &[Permission::Ui], Endpoint::Console),
     prefix("/db/execute", &["POST"], &[Permission::Execute], EXECUTE).json(),
@@ -316,6 +318,11 @@ pub const ROUTES: [Route; 49] = [
     exact("/metrics", &["GET"], &[Permission::Status], Endpoint::Metrics),
     exact("/debug/vars", &["GET"], &[Permission::Status], Endpoint::Variables).json(),
     prefix("/debug/pprof", &[], &[Permission::Status], Endpoint::Profile),
+    // The archive has all databases, and the key that signs their tokens.
+    exact("/wallaby/archive", &["GET"], &[Permission::Backup, Permission::Databases],
+        Endpoint::Archive),
+    exact("/wallaby/archive/mark", &["PUT", "DELETE"],
+        &[Permission::Snapshot, Permission::Databases], Endpoint::Archive),
     exact("/wallaby/events", &["GET"], &[Permission::Status], Endpoint::Events).json(),
     exact("/wallaby/history", &["GET"], &[Permission::Status], Endpoint::History).json(),
     exact("/wallaby/image", &["GET"], &[Permission::Backup], Endpoint::DownloadSnapshot),

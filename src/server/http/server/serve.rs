@@ -187,6 +187,9 @@ fn new_server(host: Host, options: HttpOptions, bound: std::net::SocketAddr) -> 
         // A tunnel buffers about twice as much as a connection.
         requests: Shares::new(options.connections_max - options.connections_max / 4),
         tunnels: Shares::new(options.connections_max.div_ceil(2).min(TUNNELS_MAX)),
+        relayed: Arc::new(tokio::sync::Semaphore::new(
+            crate::handlers::archive::REQUESTS_MAX,
+        )),
         traced: RequestTracer::of(&options),
         host,
         options,

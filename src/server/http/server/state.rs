@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::Request;
+use tokio::sync::Semaphore;
 
 use crate::auth::origin::OriginPolicy;
 use crate::handlers::queue::QueuedWrites;
@@ -62,6 +63,8 @@ pub(crate) struct ServerResources {
     /// The requests for named databases that await their response. A write cannot be evicted, so
     /// those of one database could otherwise hold all connections.
     pub(crate) requests: Shares<DatabaseId>,
+    /// Limits the requests that read or change the archive.
+    pub(crate) relayed: Arc<Semaphore>,
 }
 
 impl Deref for Server {

@@ -145,6 +145,12 @@ impl Context {
         name.map_or(Ok(()), |name| name.claim(&self.store))
     }
 
+    /// The `--database` with which a command finds this archiver's database.
+    pub(super) fn database_flag(&self) -> Option<String> {
+        let name = self.policy.label.as_ref()?();
+        Some(format!(" --database {}", name.as_deref().unwrap_or("NAME")))
+    }
+
     /// Stores the database's name beside its timelines, if they need one.
     pub(super) fn store_label(&self) -> Result<(), ArchiveError> {
         if let Some(label) = &self.policy.label {

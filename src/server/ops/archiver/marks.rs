@@ -30,16 +30,16 @@ impl Context {
     }
 
     pub(super) fn damage_remedy(&self) -> String {
-        let url = self.store.url();
+        let database = self.database_flag().unwrap_or_default();
         let keys = if self.store.key_fingerprints().is_empty() {
             ""
         } else {
-            " Both commands need --archive-key. If a key was dropped, put it back instead."
+            " If a key was dropped from --archive-key, put it back instead."
         };
         format!(
-            "The leader takes a new snapshot if one is needed. Run `wallaby verify '{url}'` to see \
-             what can be restored, find the cause, then run `wallaby archive acknowledge '{url}'`, \
-             and verify again.{keys}"
+            "The leader takes a new snapshot if one is needed. Run `wallaby verify{database}` to \
+             see what can be restored, find the cause, then run `wallaby archive \
+             acknowledge{database}`, and verify again.{keys}"
         )
     }
 }

@@ -213,7 +213,7 @@ impl Writer {
         if self.leader_probes.is_due(&context.database) {
             let has_cluster_name = context.check_name()?;
             probe(context, tree, attachment)?;
-            let problem = timeline_problem(tree, tree.choose(Some(id))?);
+            let problem = timeline_problem(context, tree, tree.choose(Some(id))?);
             self.has_conflict = problem.is_some();
             if !self.has_conflict {
                 claim(context, has_cluster_name, self.is_origin)?;
@@ -443,9 +443,8 @@ fn probe(
 }
 
 /// Reports a problem unless a restore without `--timeline` returns this cluster's data.
-fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
+fn timeline_problem(context: &Context, tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
     let id = own.id();
-    let url = own.store.url();
     let tips = tree.tips();
     let is_same = |other: &Timeline| {
         other.head.is_some() && tree.contains(own, other) && tree.contains(other, own)
@@ -462,6 +461,8 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
             )
         }
     };
+    let database = context.database_flag();
+    let select = format!("--timeline {id}{}", database.as_deref().unwrap_or_default());
     let recovery = own
         .record
         .as_ref()
@@ -470,11 +471,7 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
         recovery.and_then(|record| record.parent)
         && tips.iter().any(|tip| tip.id() == timeline)
     {
-        let name = if own.store.is_default() {
-            "default"
-        } else {
-            "NAME"
-        };
+        let database = database.as_deref().unwrap_or(" --database default");
         return Some(Problem::critical(
             format!(
                 "this cluster archives to timeline {id}, but {cause}. The surviving nodes lack \
@@ -483,8 +480,8 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
             format!(
                 "If the old cluster still runs, give this one its own --archive URL. To get those \
                  commits back in place of the writes since the recovery, run `wallaby restore \
-                 '{url}' --timeline {timeline} --database {name}`. Afterwards, or to discard them, \
-                 run `wallaby archive select '{url}' --timeline {id}`."
+                 --timeline {timeline}{database}`. Afterwards, or to discard them, run `wallaby \
+                 archive select {select}`."
             ),
         ));
     }
@@ -493,7 +490,7 @@ fn timeline_problem(tree: &TimelineTree, own: &Timeline) -> Option<Problem> {
         format!(
             "Give each cluster its own --archive URL, and a staging copy a new one at each \
              refresh. If this cluster has the right data, run \
-             `wallaby archive select '{url}' --timeline {id}`. Otherwise select the right \
+             `wallaby archive select {select}`. Otherwise select the right \
              timeline, and restart this cluster with empty data directories and --auto-restore. A \
              copy that has used this archive can issue this cluster's tokens until you run \
              `wallaby token rotate`."

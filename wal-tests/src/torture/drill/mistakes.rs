@@ -127,12 +127,13 @@ fn rehearse(archive_flag: &str) -> bool {
 }
 
 /// Runs the command with which a remedy selects a timeline, and returns whether it has one.
-pub(super) fn select_as_printed(remedy: &str) -> bool {
+pub(super) fn select_as_printed(cluster: &ProcessCluster, remedy: &str) -> bool {
     let mut quoted = remedy.split('`');
     let Some(command) = quoted.find(|it| it.starts_with("wallaby archive select")) else {
         return false;
     };
-    let arguments = command.split(' ').skip(1).map(|it| it.trim_matches('\''));
+    let hosts = cluster.addresses().join(",");
+    let arguments = command.split(' ').skip(1).chain(["--host", &hosts]);
     let output = process::run(&Vec::from_iter(arguments));
     assert!(
         output.status.success(),

@@ -703,6 +703,8 @@ fn archive_that_is_ahead_of_a_sleeper_is_reported() {
         go_back_in_time(&mut cluster, &[0], is_dirty);
         cluster.wait_problem(0, "archive_timeline", &["acme"]);
         assert_eq!(archive.restore(&["-database", "acme"]).unwrap().0, [1, 2]);
+        super::relay::follow_remedy(&mut cluster, "wallaby archive select").unwrap();
+        archive.wait_rows(&mut cluster, &["-database", "acme"], &[1]);
     }
 }
 

@@ -242,6 +242,7 @@ fn runbook_works_against_s3() {
          endpoint_url='http://127.0.0.1:{port}').put_object(Bucket='bucket', Key='{key}', Body=b'x')\""
     ));
     assert_contains(&drill.sh("! wallaby verify \"$ARCHIVE\""), key);
+    assert_contains(&drill.sh("! wallaby verify"), key);
     drill.follow("The archive has a gap or a corrupt object");
     named_database_incidents(&mut drill);
     assert_eq!(drill.sections, []);

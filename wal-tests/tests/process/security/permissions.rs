@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 48] = [
+const REQUIRED: [(&str, &[&str]); 50] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -60,6 +60,8 @@ const REQUIRED: [(&str, &[&str]); 48] = [
     ("/v3/cursor", &["execute", "query"]),
     ("/v3/pipeline", &["execute", "query"]),
     ("/version", &[]),
+    ("/wallaby/archive", &["backup", "databases"]),
+    ("/wallaby/archive/mark", &["databases", "snapshot"]),
     ("/wallaby/events", &["status"]),
     ("/wallaby/history", &["status"]),
     ("/wallaby/image", &["backup"]),

@@ -1,0 +1,87 @@
+//! Completes the commands in a remedy, so that they reach the cluster whose status has printed it.
+
+use crate::address::{parse_host, split_database};
+use crate::cluster_flags::ClusterFlags;
+
+/// Without a URL, these act on the archive of whichever cluster they reach.
+const COMMANDS: [&str; 3] = ["archive", "restore", "verify"];
+
+/// Adds the connection flags of this process's command line to the commands in `remedy`.
+pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
+    let words = Vec::from_iter(std::env::args_os().map(|word| word.display().to_string()));
+    let connection = connection(flags, &words);
+    let parts = remedy.split('`').map(|part| {
+        let command = part
+            .strip_prefix("wallaby ")
+            .and_then(|rest| rest.split(' ').next());
+        match command {
+            Some(command) if COMMANDS.contains(&command) => format!("{part}{connection}"),
+            _ => part.to_owned(),
+        }
+    });
+    Vec::from_iter(parts).join("`")
+}
+
+/// The flags that are among `words`, without a password. The environment needs no repeating.
+fn connection(flags: &ClusterFlags, words: &[String]) -> String {
+    let is_given = |name: &str| {
+        let given = words.iter().filter_map(|word| word.strip_prefix('-'));
+        let mut names = given.filter_map(|flag| flag.trim_start_matches('-').split('=').next());
+        names.any(|given| given == name || (given, name) == ("to", "host"))
+    };
+    let nodes = flags.host.iter().filter_map(|host| parse_host(host).ok());
+    let nodes = Vec::from_iter(nodes.map(|(url, _)| split_database(&url).0.to_owned()));
+    let user = flags.user.as_ref().and_then(|user| user.split(':').next());
+    let values = [
+        (
+            "config",
+            flags.config.as_ref().map(|it| it.display().to_string()),
+        ),
+        ("host", Some(nodes.join(","))),
+        ("user", user.map(str::to_owned)),
+        (
+            "ca-cert",
+            flags.ca_cert.as_ref().map(|it| it.display().to_string()),
+        ),
+    ];
+    let mut text = String::new();
+    for (name, value) in values {
+        if let Some(value) = value.filter(|_| is_given(name)) {
+            text.extend([" --", name, " ", &quoted(value)]);
+        }
+    }
+    text
+}
+
+/// Quotes a value for a shell, if it needs that.
+fn quoted(value: String) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.,:/".contains(&byte);
+    if value.bytes().all(is_plain) {
+        return value;
+    }
+    format!("'{}'", value.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_typed_flags_are_repeated_and_no_password() {
+        let flags = ClusterFlags {
+            config: Some("my prod/admin.toml".into()),
+            host: vec!["u:secret@a:1/d/acme".to_owned(), "https://b".to_owned()],
+            user: Some("admin:secret".to_owned()),
+            ..ClusterFlags::default()
+        };
+        let repeated = |words: [&str; 2]| connection(&flags, &words.map(str::to_owned));
+        assert_eq!(
+            repeated(["--config", "user"]),
+            " --config 'my prod/admin.toml'"
+        );
+        assert_eq!(
+            repeated(["-to=a", "--user"]),
+            " --host http://a:1,https://b --user admin"
+        );
+    }
+}
