@@ -1,7 +1,7 @@
 //! Flags and output shared by the commands that read an archive.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -63,6 +63,10 @@ impl TimelineFlags {
         store.is_default() && self.timeline.is_none() && database.is_none_or(str::is_empty)
     }
 
+    pub(crate) fn are_given(&self) -> bool {
+        self.timeline.is_some() || self.archive_key.is_some() || self.cluster_name.is_some()
+    }
+
     pub(crate) fn id(&self) -> Option<TimelineId> {
         self.timeline.map(TimelineId)
     }
@@ -71,7 +75,8 @@ impl TimelineFlags {
 /// Flags that identify an archived state.
 #[derive(clap::Args)]
 pub struct RestorePointFlags {
-    /// The archived state at this time, such as 2026-12-20T14:32. UTC unless it has an offset.
+    /// The archived state at this time, such as "10 minutes ago" or 2026-12-20T14:32, which is UTC
+    /// unless it has an offset.
     #[arg(long, value_name = "TIME", conflicts_with = "index")]
     pub at: Option<String>,
     /// The archived state after this Raft index.
@@ -89,13 +94,7 @@ pub struct RestorePointFlags {
 impl RestorePointFlags {
     /// Whether any flag is set that applies only to an archive.
     pub(crate) fn are_given(&self) -> bool {
-        let TimelineFlags {
-            timeline,
-            archive_key,
-            cluster_name,
-        } = &self.source;
-        let has_source = timeline.is_some() || archive_key.is_some() || cluster_name.is_some();
-        self.at.is_some() || self.index.is_some() || has_source
+        self.at.is_some() || self.index.is_some() || self.source.are_given()
     }
 
     pub(crate) fn target(&self) -> Result<Target, ClientError> {
@@ -193,10 +192,40 @@ pub(crate) fn with_spinner<T>(work: impl FnOnce(&mut dyn FnMut(&str)) -> T) -> T
 
 /// Parses the value of `--at`.
 pub(crate) fn past_time(text: &str) -> Result<wallaby_wal::CommitTime, UsageError> {
-    let time = timestamp::parse(text).ok_or_else(|| UsageError::InvalidTime(text.to_owned()))?;
+    let time = match text.trim().strip_suffix("ago") {
+        Some(age) => humantime::parse_duration(age.trim())
+            .ok()
+            .and_then(|age| SystemTime::now().checked_sub(age))
+            .filter(|time| *time > SystemTime::UNIX_EPOCH)
+            .map(timestamp::of),
+        None => timestamp::parse(text),
+    };
+    let time = time.ok_or_else(|| UsageError::InvalidTime(text.to_owned()))?;
     // Most likely a local time. The newest state would include the mistake that is being undone.
     if time > timestamp::now() {
         return Err(UsageError::FutureTime(text.to_owned()));
     }
     Ok(time)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_times_count_back_from_now() {
+        for (text, seconds) in [
+            ("10 minutes ago", 600),
+            ("10m ago", 600),
+            (" 1h 30m ago ", 5400),
+            ("1 day ago", 86_400),
+        ] {
+            let before = timestamp::now();
+            let shifted = past_time(text).unwrap().0 + seconds * 1_000_000;
+            assert!((before.0..=timestamp::now().0).contains(&shifted), "{text}");
+        }
+        for text in ["ago", "10 ago", "10m", "-10m ago", "999 years ago"] {
+            assert!(matches!(past_time(text), Err(UsageError::InvalidTime(_))));
+        }
+    }
 }

@@ -105,6 +105,21 @@ impl ClusterFlags {
         Ok(name)
     }
 
+    /// The flags of an administrator for the database `name`, whichever one the environment names.
+    pub(crate) fn for_admin_of(&self, name: &str) -> Self {
+        let node = |host: &String| {
+            address::split_database(host.trim_end_matches('/'))
+                .0
+                .to_owned()
+        };
+        Self {
+            host: self.host.iter().map(node).collect(),
+            database: Some(name.to_owned()),
+            token: None,
+            ..self.clone()
+        }
+    }
+
     /// For a command that covers all databases of an archive, and needs an administrator.
     pub(crate) fn for_archives(flag: clap::Arg) -> clap::Arg {
         let help = "The only database in the archive, which may be `default` (default: all)";

@@ -5,8 +5,7 @@ mod create;
 use bytesize::ByteSize;
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
-use wallaby_api::databases::{Configuration, Database, Replica, Restored};
-use wallaby_archive::timestamp;
+use wallaby_api::databases::{Configuration, Database, Replica};
 
 use crate::address::{self, DATABASES};
 use crate::cluster::Cluster;
@@ -15,9 +14,9 @@ use crate::error::{ClientError, UsageError};
 use crate::escape::escape_line;
 use crate::output::report;
 use crate::prompt::confirm;
+use crate::restore::{self, RestoreOptions};
 use crate::switch::switch;
 use crate::table::table;
-use crate::transfer::await_load;
 
 /// The flags of `wallaby database`.
 #[derive(clap::Args)]
@@ -84,16 +83,12 @@ enum Action {
             default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
         block_writes: Option<bool>,
     },
-    /// Return a database to an archived state. Its name and its tokens stay.
+    /// The same as `wallaby restore --database NAME`. The name and the tokens stay.
     Restore {
         /// Name of the database.
         name: String,
-        /// The time to return to, which is UTC unless it has an offset.
-        #[arg(long, value_name = "TIME", required_unless_present = "position")]
-        at: Option<String>,
-        /// Undo the restore that has printed this position.
-        #[arg(long, conflicts_with = "at")]
-        position: Option<String>,
+        #[command(flatten)]
+        options: Box<RestoreOptions>,
     },
     /// Names the command that has replaced this one.
     #[command(hide = true)]
@@ -139,23 +134,8 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
             let switches = switches(settings.delete_protection, settings.block_writes);
             (format!("Settings of {name}: {switches}"), reply)
         }
-        Action::Restore { name, at, position } => {
-            let at = at
-                .as_deref()
-                .map(past_time)
-                .transpose()?
-                .map(timestamp::text);
-            let point = json!({ "timestamp": at, "position": position });
-            let reply = await_load(&cluster, || {
-                cluster.post_once(&path(name, "/restore")?, &point)
-            })?;
-            let restored: Restored = cluster.decode(&reply)?;
-            let position = escape_line(&restored.undo.position);
-            let undo = format!("wallaby database restore {name} --position {position}");
-            (
-                format!("Restored database {name}. To undo that, run:\n{undo}"),
-                reply,
-            )
+        Action::Restore { name, options } => {
+            return restore::run_for_database(&flags.cluster, name, options);
         }
         Action::Recover { .. } => return Err(ClientError::RecoverMoved),
     };

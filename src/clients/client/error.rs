@@ -292,7 +292,10 @@ pub enum UsageError {
     #[error("invalid --host {0:?}; expected HOST:PORT, or an http:// or https:// URL")]
     InvalidHost(String),
     /// `--at` is malformed.
-    #[error("invalid time {0:?}; use 2026-12-20T14:32 for UTC, or 2026-12-20T14:32+01:00")]
+    #[error(
+        "invalid time {0:?}; use 2026-12-20T14:32 for UTC, 2026-12-20T14:32+01:00, or \
+    \"10 minutes ago\""
+    )]
     InvalidTime(String),
     /// `--archive-key` was given for the cluster's own archive.
     #[error("--archive-key needs the archive's URL; omit it to let the cluster use its own key")]
@@ -303,6 +306,12 @@ pub enum UsageError {
     /// `wallaby restore` has neither a source nor a state.
     #[error("name a backup file, or a state of the cluster's archive with --at or --index")]
     MissingState,
+    /// A restore with `--yes` would overwrite the default database only because it names none.
+    #[error(
+        "the cluster has several databases, so nothing was changed; choose the one to overwrite \
+         with --database NAME, or pass --database default"
+    )]
+    SeveralDatabases,
     /// `archive rename` has no name.
     #[error("give the new name with --cluster-name NAME")]
     MissingClusterName,

@@ -1,5 +1,5 @@
 //! `wallaby restore`: restores a backup or an archived state into the cluster, or an archived state
-//! into a new file.
+//! into a new file. `wallaby database restore NAME` is the same command.
 
 use std::path::{Path, PathBuf};
 
@@ -11,15 +11,17 @@ use wallaby_archive::{
 use wallaby_wal::Settings;
 
 use crate::archive_flags::{
-    RestorePointFlags, load_timelines, print_windows, restored_json, with_spinner,
+    RestorePointFlags, load_timelines, past_time, print_windows, restored_json, with_spinner,
 };
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
-use crate::import;
+use crate::escape::escape_line;
 use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;
 use crate::switch::switch;
+use crate::transfer::await_load;
+use crate::{database, import};
 
 /// The flags of `wallaby restore`.
 #[derive(clap::Args)]
@@ -27,6 +29,14 @@ pub struct RestoreFlags {
     /// Connection settings.
     #[command(flatten)]
     pub cluster: ClusterFlags,
+    /// What to restore.
+    #[command(flatten)]
+    pub options: RestoreOptions,
+}
+
+/// The flags that `wallaby restore` and `wallaby database restore` share.
+#[derive(clap::Args)]
+pub struct RestoreOptions {
     /// Overwrite existing data without asking for confirmation.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -34,6 +44,10 @@ pub struct RestoreFlags {
     /// The archived state to restore.
     #[command(flatten)]
     pub point: RestorePointFlags,
+    /// Undo the restore that has printed this position.
+    #[arg(long, conflicts_with_all = ["at", "index", "timeline", "archive_key", "cluster_name",
+        "list", "tables", "output", "from"])]
+    pub position: Option<String>,
     /// List an archive's timelines, recovery windows and gaps instead of restoring.
     #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
@@ -53,77 +67,82 @@ pub struct RestoreFlags {
     pub to: Option<PathBuf>,
 }
 
+impl RestoreOptions {
+    fn output(&self) -> Option<&Path> {
+        self.output.as_deref().or(self.to.as_deref())
+    }
+
+    /// Whether the leader can do the restore by itself, from its own archive.
+    fn is_in_place(&self) -> bool {
+        let has_time = self.point.at.is_some() && !self.point.source.are_given();
+        let is_whole = self.tables.is_none() && self.output().is_none() && !self.list;
+        self.position.is_some() || (has_time && is_whole && self.from.is_none())
+    }
+}
+
 /// Restores into the cluster or into a file, or lists the archive.
 ///
 /// # Errors
 /// The source is unusable, the restore is not confirmed, or the load failed. The database is
 /// unchanged unless the message says otherwise.
 pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
-    restore(flags).map(|outcome| print_json(&outcome))
+    let RestoreFlags { cluster, options } = flags;
+    restore(cluster, options, options.yes).map(|outcome| print_json(&outcome))
+}
+
+/// `wallaby database restore NAME`, which asks no question about a restore that can be undone.
+pub(crate) fn run_for_database(
+    connection: &ClusterFlags,
+    name: &str,
+    options: &RestoreOptions,
+) -> Result<(), ClientError> {
+    let is_confirmed = options.yes || options.is_in_place();
+    let outcome = restore(&connection.for_admin_of(name), options, is_confirmed)?;
+    print_json(&outcome);
+    Ok(())
 }
 
 /// Prints the outcome as text, and returns it as JSON, as the functions below do.
-fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
+fn restore(
+    connection: &ClusterFlags,
+    flags: &RestoreOptions,
+    is_confirmed: bool,
+) -> Result<Value, ClientError> {
     let url = flags.from.as_deref();
-    let output = flags.output.as_ref().or(flags.to.as_ref());
     if let Some(file) = url.filter(|from| !from.contains("://")) {
-        if let Ok(path) = std::fs::canonicalize(file)
-            && path.is_dir()
-        {
-            return Err(UsageError::SourceIsDirectory(path).into());
-        }
-        if flags.point.are_given() || flags.list || output.is_some() {
-            return Err(UsageError::ArchiveOnly(file.to_owned()).into());
-        }
-        let (mut cluster, tables) = (Cluster::new(&flags.cluster)?, flags.tables.as_deref());
-        if flags.yes {
-            import::guard_default(&mut cluster, &flags.cluster, tables)?;
-        }
-        let (file, scratch) = (Path::new(file), flags.point.scratch.as_deref());
-        return load_backup(&cluster, file, tables, flags.yes, None, scratch);
+        return restore_backup(connection, flags, file);
     }
-    if url.is_none() && !flags.point.are_given() && !flags.list && output.is_none() {
-        return Err(UsageError::MissingState.into());
-    }
-    let database = flags.cluster.database_name()?;
+    let database = connection.database_name()?;
     let database = database.as_deref();
-    if database.is_none() && flags.cluster.token.is_some() {
+    if database.is_none() && connection.token.is_some() {
         return Err(UsageError::MissingDatabase.into());
     }
+    if flags.is_in_place() {
+        return restore_in_place(connection, flags, database, is_confirmed);
+    }
+    if url.is_none() && !flags.point.are_given() && !flags.list && flags.output().is_none() {
+        return Err(UsageError::MissingState.into());
+    }
     let target = flags.point.target()?;
-    let store = flags.point.source.store(url, &flags.cluster, database)?;
+    let store = flags.point.source.store(url, connection, database)?;
     let tree = load_timelines(&store)?;
     let timeline = flags.point.source.id();
     if flags.list {
         return list(&store, &tree, timeline);
     }
-    if let Some(to) = output {
-        let file = if to.is_dir() {
-            &to.join("restored.db")
-        } else {
-            to
-        };
-        let restored = restore_to_file(&tree, timeline, target, file)?;
-        for setting in Setting::on_in(&restored) {
-            let name = setting.name;
-            let command = setting.command;
-            print_line(format_args!(
-                "{name} was on; after loading this file, run `{command}`"
-            ));
-        }
-        let file = file.display().to_string();
-        return Ok(json!({ "file": file, "restored": restored_json(&restored) }));
+    if let Some(output) = flags.output() {
+        return download(&tree, timeline, target, output);
     }
     if database.is_none() && !store.is_default() {
         return Err(UsageError::MissingTarget.into());
     }
-    let (mut cluster, tables) = (connect(&flags.cluster, database)?, flags.tables.as_deref());
+    let (mut cluster, tables) = (connect(connection, database)?, flags.tables.as_deref());
     if flags.yes {
-        import::guard_default(&mut cluster, &flags.cluster, tables)?;
+        import::guard_default(&mut cluster, connection, tables)?;
     }
     if let Some(url) = url.filter(|_| flags.point.source.cluster_name.is_none()) {
         // Only the status of the default database has the cluster's name.
-        let default = Cluster::for_database(&flags.cluster, Some("default"))?;
+        let default = Cluster::for_database(connection, Some("default"))?;
         check_name(url, &default)?;
     }
     let directory = flags.point.scratch_dir()?;
@@ -139,6 +158,83 @@ fn restore(flags: &RestoreFlags) -> Result<Value, ClientError> {
     loaded["file"] = Value::Null;
     loaded["restored"] = restored_json(&restored);
     Ok(loaded)
+}
+
+fn restore_backup(
+    connection: &ClusterFlags,
+    flags: &RestoreOptions,
+    file: &str,
+) -> Result<Value, ClientError> {
+    if let Ok(path) = std::fs::canonicalize(file)
+        && path.is_dir()
+    {
+        return Err(UsageError::SourceIsDirectory(path).into());
+    }
+    if flags.point.are_given() || flags.list || flags.output().is_some() {
+        return Err(UsageError::ArchiveOnly(file.to_owned()).into());
+    }
+    let (mut cluster, tables) = (Cluster::new(connection)?, flags.tables.as_deref());
+    if flags.yes {
+        import::guard_default(&mut cluster, connection, tables)?;
+    }
+    let scratch = flags.point.scratch.as_deref();
+    load_backup(&cluster, Path::new(file), tables, flags.yes, None, scratch)
+}
+
+/// Has the leader restore the database from its archive, and prints how to undo that.
+fn restore_in_place(
+    connection: &ClusterFlags,
+    flags: &RestoreOptions,
+    database: Option<&str>,
+    is_confirmed: bool,
+) -> Result<Value, ClientError> {
+    let at = flags.point.at.as_deref().map(past_time).transpose()?;
+    let at = at.map(timestamp::text);
+    let cluster = Cluster::for_admin(connection)?;
+    // Without a question, nothing would reveal a forgotten --database.
+    if database.is_none() && is_confirmed && !database::names(&cluster)?.is_empty() {
+        return Err(UsageError::SeveralDatabases.into());
+    }
+    let name = database.unwrap_or("default");
+    let state = at
+        .as_deref()
+        .or(flags.position.as_deref())
+        .unwrap_or_default();
+    let node = cluster.node();
+    let warning =
+        format!("The restore will return the whole database {name} at {node} to {state}.");
+    confirm(is_confirmed, &warning)?;
+    let point = json!({ "timestamp": at, "position": flags.position });
+    let path = database::path(name, "/restore")?;
+    let reply = await_load(&cluster, || cluster.post_once(&path, &point))?;
+    let restored: wallaby_api::databases::Restored = cluster.decode(&reply)?;
+    let position = escape_line(&restored.undo.position);
+    print_line(format_args!(
+        "Restored database {name}. To undo that, run:\nwallaby database restore {name} --position \
+         {position}"
+    ));
+    Ok(reply)
+}
+
+fn download(
+    tree: &TimelineTree,
+    timeline: Option<TimelineId>,
+    target: Target,
+    output: &Path,
+) -> Result<Value, ClientError> {
+    let file = if output.is_dir() {
+        &output.join("restored.db")
+    } else {
+        output
+    };
+    let restored = restore_to_file(tree, timeline, target, file)?;
+    for Setting { name, command, .. } in Setting::on_in(&restored) {
+        print_line(format_args!(
+            "{name} was on; after loading this file, run `{command}`"
+        ));
+    }
+    let file = file.display().to_string();
+    Ok(json!({ "file": file, "restored": restored_json(&restored) }))
 }
 
 /// Connects to the database whose archive is read, whatever the user or the host name selects.

@@ -29,7 +29,7 @@ pub(super) struct CreateFlags {
     /// Start with a copy of this database, which may be `default`.
     #[arg(long, value_name = "SOURCE")]
     fork: Option<String>,
-    /// Fork the archived state at this time, which is UTC unless it has an offset.
+    /// Fork the archived state at this time, such as "10 minutes ago" or 2026-12-20T14:32 (UTC).
     #[arg(long, value_name = "TIME", requires = "fork")]
     at: Option<String>,
     /// Reject writes that would grow the database beyond this size, such as 500MB.

@@ -3,11 +3,13 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{create, delete, execute, query, token};
 use wal_tests::process::{binary, run};
+use wallaby_archive::timestamp;
 
 use super::fixture::{
     Archive, assert_contains, flip_bit, insert, printed, rows, rows_in, timeline, wait_healthy,
@@ -93,6 +95,40 @@ fn tables_are_restored_without_url_or_key() {
     let error = wallaby(bare.address(0), "verify").unwrap_err();
     assert_contains(&error, "has no --archive");
     wallaby(&format!("{},{host}", bare.address(0)), "restore -list").unwrap();
+}
+
+#[test]
+fn both_restore_commands_take_all_options() {
+    let archive = Archive::new();
+    let mut cluster = archive.start(1, &[]);
+    let host = cluster.address(0).to_owned();
+    archive.extend(&mut cluster, 1);
+    let at = format!("-at={}", super::fixture::now());
+    archive.extend(&mut cluster, 2);
+
+    let whole = format!("restore {at}");
+    assert_contains(&wallaby(&host, &whole).unwrap_err(), "add --yes");
+    assert_eq!(rows(&mut cluster), [1, 2]);
+    let output = wallaby(&host, &format!("{whole} -yes")).unwrap();
+    assert_eq!(rows(&mut cluster), [1]);
+    let position = output.split_whitespace().last().unwrap();
+    wallaby(&host, &format!("restore -position {position} -yes")).unwrap();
+    assert_eq!(rows(&mut cluster), [1, 2]);
+
+    let too_early = run(&["restore", "-yes", "-at", "2 days ago", "-host", &host]);
+    let then = timestamp::text(timestamp::of(
+        SystemTime::now() - Duration::from_secs(48 * 3600),
+    ));
+    assert_contains(&printed(&too_early).unwrap_err(), &then[..10]);
+
+    create(&host, "acme");
+    let error = wallaby(&host, &format!("{whole} -yes")).unwrap_err();
+    assert_contains(&error, "several databases");
+    let table = format!("database restore default -tables t {at}");
+    assert_contains(&wallaby(&host, &table).unwrap_err(), "add --yes");
+    assert_eq!(rows(&mut cluster), [1, 2]);
+    wallaby(&format!("{host}/d/acme"), &format!("{table} -yes")).unwrap();
+    assert_eq!(rows(&mut cluster), [1]);
 }
 
 #[test]
