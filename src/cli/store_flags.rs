@@ -73,6 +73,8 @@ pub(crate) struct StoreConfig {
     pub(crate) archive_key: Option<PathBuf>,
     pub(crate) archive_rate: u64,
     pub(crate) backup: Option<AutoBackupOptions>,
+    /// The file that `backup` was read from.
+    pub(crate) backup_file: PathBuf,
     pub(crate) restore: RestoreConfig,
 }
 
@@ -170,6 +172,7 @@ impl StoreFlags {
                     cluster_name: self.cluster_name.clone(),
                     ..options
                 }),
+            backup_file: backup.map(PathBuf::from).unwrap_or_default(),
             restore: RestoreConfig {
                 from: restore
                     .map(|from| backup_config::restore(from))

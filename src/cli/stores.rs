@@ -15,7 +15,7 @@ use wallaby_pages::StartLock;
 use wallaby_replica::Database;
 use wallaby_runtime::health::checks::Check;
 
-use crate::cli::backup_config::RestoreFrom;
+use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::init::UnattendedStart;
 use crate::cli::store_flags::{RestoreConfig, StoreConfig};
 
@@ -46,8 +46,9 @@ impl Stores {
         let store = config.archive.as_deref().map(Store::create).transpose()?;
         let store = store.map(|store| store.with_key(key).with_limit(config.archive_rate));
         let archive = store.clone().map(|store| (store, config.archive_options));
+        let current = move || Some(backup_config::backup(&config.backup_file).ok()?.address);
         let backup = config.backup.map(|config| {
-            BackupStore::open(&config.address).map(|backup_store| (backup_store, config))
+            BackupStore::open(&config.address, current).map(|backup_store| (backup_store, config))
         });
         if let Some((_, options)) = &archive {
             host.databases.deleted_retention = options.retention.period;
@@ -223,7 +224,7 @@ pub(crate) fn source(
         }
         RestoreFrom::BackupStore(address, continue_on_failure) => (address, continue_on_failure),
     };
-    let backup_store = BackupStore::open(&address)?;
+    let backup_store = BackupStore::open(&address, || None)?;
     // Starting an empty cluster instead requires an explicit `continue_on_failure`.
     match backup_store.get().map(drop) {
         Err(error) if continue_on_failure => {

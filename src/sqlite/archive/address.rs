@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use percent_encoding::percent_decode_str;
 use url::Url;
@@ -37,12 +37,15 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
     let bucket = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
     let (backend, objects) = match url.scheme() {
         "s3" => {
-            let builder = s3(&url).map_err(|error| invalid(&format!("endpoint: {error}")))?;
-            let built = builder.with_url(bucket).build();
-            (Backend::S3, built.map(ObjectClient::cloud))
+            let endpoint =
+                endpoint(&url).map_err(|error| invalid(&format!("endpoint: {error}")))?;
+            (
+                Backend::S3,
+                s3(&url, bucket, endpoint).map(ObjectClient::cloud),
+            )
         }
         "gs" => {
-            let built = providers::gcs().with_url(bucket).build();
+            let built = providers::gcs(|builder| builder.with_url(bucket));
             (Backend::Gcs, built.map(ObjectClient::cloud))
         }
         "az" => {
@@ -64,27 +67,35 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
     Ok((backend, objects.map_err(|error| invalid(&error))?, prefix))
 }
 
-fn s3(url: &Url) -> Result<AmazonS3Builder, url::ParseError> {
+fn s3(url: &Url, bucket: String, endpoint: Option<String>) -> object_store::Result<AmazonS3> {
     let decode = |text| percent_decode_str(text).decode_utf8_lossy();
-    let key = decode(url.username());
     let secret = url.password().map(decode);
-    let mut builder = providers::s3(secret.as_deref().map(|secret| (&*key, secret)));
-    for (name, value) in url.query_pairs() {
-        builder = match &*name {
-            "endpoint" => {
-                // S3 requests are signed, so a password here would only leak into error messages.
-                let endpoint = without_user(&value);
-                if !Url::parse(&endpoint)?.has_host() {
-                    return Err(url::ParseError::RelativeUrlWithoutBase);
-                }
-                let is_plain = endpoint.starts_with("http:");
-                builder.with_allow_http(is_plain).with_endpoint(endpoint)
-            }
-            "region" => builder.with_region(value),
-            _ => builder,
-        };
+    let key = secret.map(|secret| providers::access_key(&decode(url.username()), &secret));
+    providers::s3(key, None, |mut builder| {
+        if let Some(endpoint) = endpoint {
+            let is_plain = endpoint.starts_with("http:");
+            builder = builder.with_allow_http(is_plain).with_endpoint(endpoint);
+        }
+        if let Some(region) = parameter(url, "region") {
+            builder = builder.with_region(region);
+        }
+        builder.with_url(bucket)
+    })
+}
+
+fn endpoint(url: &Url) -> Result<Option<String>, url::ParseError> {
+    // S3 requests are signed, so a password here would only leak into error messages.
+    match parameter(url, "endpoint").map(|endpoint| without_user(&endpoint)) {
+        Some(endpoint) if !Url::parse(&endpoint)?.has_host() => {
+            Err(url::ParseError::RelativeUrlWithoutBase)
+        }
+        endpoint => Ok(endpoint),
     }
-    Ok(builder)
+}
+
+fn parameter(url: &Url, wanted: &str) -> Option<String> {
+    let found = url.query_pairs().filter(|(name, _)| name == wanted).last();
+    found.map(|(_, value)| value.into_owned())
 }
 
 /// Returns an archive URL without credentials and without parameters that Wallaby does not use.

@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use chrono::{DateTime, Utc};
-use object_store::aws::AmazonS3ConfigKey;
+use object_store::aws::{AmazonS3ConfigKey, AwsCredential};
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, GetOptions, GetResult, ObjectMeta, PutOptions};
 
 use crate::error::Error;
 use crate::multipart::MultipartWriter;
 use crate::objects::ObjectClient;
-use crate::providers;
+use crate::providers::{self, KeySource};
 use crate::store::{Download, StoreRuntime};
 
 /// The location of a backup. The fields follow rqlite's configuration files.
@@ -81,6 +81,22 @@ impl BackupAddress {
         }
         text.trim_end_matches([' ', ':', '\n']).to_owned()
     }
+
+    /// Separates the access key from the rest of the address.
+    fn split_key(mut self) -> (Self, Option<AwsCredential>) {
+        let mut key = None;
+        if let Self::S3 {
+            access_key_id: id,
+            secret_access_key: secret,
+            ..
+        } = &mut self
+        {
+            key = (!id.is_empty()).then(|| providers::access_key(id, secret));
+            id.clear();
+            secret.clear();
+        }
+        (self, key)
+    }
 }
 
 /// A backup that exists in the store.
@@ -107,14 +123,24 @@ pub struct BackupStore {
 }
 
 impl BackupStore {
-    /// Creates the client without sending a request.
+    /// Creates the client without sending a request. `current` reads the address again. The client
+    /// takes a new access key from it, unless the key is meant for another location.
     ///
     /// # Errors
     ///
     /// Returns [`Error::BackupStore`] if the address is invalid or the client cannot be created.
-    pub fn open(address: &BackupAddress) -> Result<Self, Error> {
+    pub fn open(
+        address: &BackupAddress,
+        current: impl Fn() -> Option<BackupAddress> + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        let (location, key) = address.clone().split_key();
+        let rotated = Box::new(move || {
+            let (other, key) = current()?.split_key();
+            key.filter(|_| other == location)
+        });
         let runtime = StoreRuntime::new().map_err(|error| open_error(address, &error))?;
-        let (objects, path) = connect(address).map_err(|error| open_error(address, &error))?;
+        let connected = connect(address, key, rotated);
+        let (objects, path) = connected.map_err(|error| open_error(address, &error))?;
         Ok(Self {
             runtime,
             objects,
@@ -303,7 +329,11 @@ impl BackupStore {
     }
 }
 
-fn connect(address: &BackupAddress) -> object_store::Result<(ObjectClient, &str)> {
+fn connect(
+    address: &BackupAddress,
+    key: Option<AwsCredential>,
+    rotated: KeySource,
+) -> object_store::Result<(ObjectClient, &str)> {
     Ok(match address {
         BackupAddress::Directory { dir, name } => (ObjectClient::directory(dir)?, name),
         BackupAddress::Gcs {
@@ -311,37 +341,39 @@ fn connect(address: &BackupAddress) -> object_store::Result<(ObjectClient, &str)
             name,
             credentials_path,
         } => {
-            let mut builder = providers::gcs().with_bucket_name(bucket);
-            if !credentials_path.is_empty() {
-                builder = builder.with_service_account_path(credentials_path);
-            }
-            (ObjectClient::cloud(builder.build()?), name)
+            let store = providers::gcs(|mut builder| {
+                if !credentials_path.is_empty() {
+                    builder = builder.with_service_account_path(credentials_path);
+                }
+                builder.with_bucket_name(bucket)
+            });
+            (ObjectClient::cloud(store?), name)
         }
         BackupAddress::S3 {
             endpoint,
             region,
-            access_key_id,
-            secret_access_key,
             bucket,
             path,
             force_path_style,
+            ..
         } => {
-            let keys =
-                (!access_key_id.is_empty()).then_some((&**access_key_id, &**secret_access_key));
-            let mut builder = providers::s3(keys).with_bucket_name(bucket);
-            if !endpoint.is_empty() {
-                builder = builder
-                    .with_allow_http(endpoint.starts_with("http:"))
-                    .with_endpoint(endpoint);
-            }
-            if !region.is_empty() {
-                builder = builder.with_region(region);
-            }
-            // Custom endpoints always use path-style requests.
-            let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-            let is_virtual = !force_path_style && endpoint.is_none();
-            let builder = builder.with_virtual_hosted_style_request(is_virtual);
-            (ObjectClient::cloud(builder.build()?), path)
+            let store = providers::s3(key, Some(rotated), |mut builder| {
+                if !endpoint.is_empty() {
+                    builder = builder
+                        .with_allow_http(endpoint.starts_with("http:"))
+                        .with_endpoint(endpoint);
+                }
+                if !region.is_empty() {
+                    builder = builder.with_region(region);
+                }
+                // Custom endpoints always use path-style requests.
+                let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
+                let is_virtual = !force_path_style && endpoint.is_none();
+                builder
+                    .with_virtual_hosted_style_request(is_virtual)
+                    .with_bucket_name(bucket)
+            });
+            (ObjectClient::cloud(store?), path)
         }
     })
 }

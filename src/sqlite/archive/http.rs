@@ -26,7 +26,14 @@ use crate::error::NoConditionalPut;
 
 /// Creates the HTTP clients of an object store.
 #[derive(Debug)]
-pub(crate) struct UreqConnector;
+pub(crate) struct UreqConnector(RootCerts);
+
+impl UreqConnector {
+    /// Reads the trusted CAs, once for all clients.
+    pub(crate) fn new() -> Self {
+        Self(root_certificates())
+    }
+}
 
 impl HttpConnector for UreqConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -46,7 +53,7 @@ impl HttpConnector for UreqConnector {
             // There is no overall timeout, because transferring an object can take hours.
             .timeout_per_read(Some(TIMEOUT))
             .timeout_per_write(Some(TIMEOUT))
-            .tls_config(TlsConfig::builder().root_certs(root_certificates()).build())
+            .tls_config(TlsConfig::builder().root_certs(self.0.clone()).build())
             .build();
         Ok(HttpClient::new(Client {
             agent: config.into(),

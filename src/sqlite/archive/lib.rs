@@ -48,6 +48,7 @@ mod replay;
 mod restore;
 mod restored_file;
 mod retention;
+mod rotation;
 mod source_file;
 mod state;
 mod store;

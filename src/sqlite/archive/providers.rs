@@ -4,47 +4,101 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
 use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
-use object_store::{BackoffConfig, RetryConfig};
+use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::{BackoffConfig, Result, RetryConfig, StaticCredentialProvider};
 
 use crate::http::UreqConnector;
+use crate::rotation::rotating;
 
-pub(crate) fn gcs() -> GoogleCloudStorageBuilder {
-    let builder = GoogleCloudStorageBuilder::from_env();
-    builder
-        .with_http_connector(UreqConnector)
-        .with_retry(retries())
+/// A client for Google Cloud Storage. `configure` names the bucket.
+pub(crate) fn gcs(
+    configure: impl FnOnce(GoogleCloudStorageBuilder) -> GoogleCloudStorageBuilder,
+) -> Result<GoogleCloudStorage> {
+    let builder = configure(GoogleCloudStorageBuilder::from_env())
+        .with_http_connector(UreqConnector::new())
+        .with_retry(retries());
+    let file = builder
+        .get_config_value(&GoogleConfigKey::ServiceAccount)
+        .or_else(|| builder.get_config_value(&GoogleConfigKey::ApplicationCredentials));
+    let home = PathBuf::from(env::var_os("HOME").unwrap_or_default());
+    let file = file.map_or_else(|| home.join(GCLOUD_FILE), PathBuf::from);
+    let read = move || fs::read(&file).map_err(|error| format!("{}: {error}", file.display()));
+    let template = builder.clone();
+    let build = move || Ok(Arc::clone(template.clone().build()?.credentials()));
+    let credentials = rotating(read(), build()?, read, move |content| {
+        content.as_ref().map_err(String::clone)?;
+        build().map_err(|error: object_store::Error| error.to_string())
+    });
+    builder.with_credentials(credentials).build()
 }
 
 pub(crate) fn azure() -> MicrosoftAzureBuilder {
     let builder = MicrosoftAzureBuilder::from_env();
     builder
-        .with_http_connector(UreqConnector)
+        .with_http_connector(UreqConnector::new())
         .with_retry(retries())
 }
 
-/// A builder for S3 or a compatible store. `credentials` is an access key id and its secret; `None`
-/// discovers them.
-pub(crate) fn s3(credentials: Option<(&str, &str)>) -> AmazonS3Builder {
-    let builder = match credentials {
-        None => AmazonS3Builder::from_env(),
+/// Returns the current access key of a source, unless that has none at the moment.
+pub(crate) type KeySource = Box<dyn Fn() -> Option<AwsCredential> + Send + Sync>;
+
+/// An access key without a session token.
+pub(crate) fn access_key(id: &str, secret: &str) -> AwsCredential {
+    AwsCredential {
+        key_id: id.to_owned(),
+        secret_key: secret.to_owned(),
+        token: None,
+    }
+}
+
+/// A client for S3 or a compatible store. `configure` names the bucket. Without a `key` the
+/// credentials are discovered. With one, `rotated` may supply its successors.
+pub(crate) fn s3(
+    key: Option<AwsCredential>,
+    rotated: Option<KeySource>,
+    configure: impl FnOnce(AmazonS3Builder) -> AmazonS3Builder,
+) -> Result<AmazonS3> {
+    let variable = |name: &str| env::var(name).ok();
+    // These take precedence over the profile files.
+    let is_in_environment = ["AWS_ACCESS_KEY_ID", "AWS_WEB_IDENTITY_TOKEN_FILE"]
+        .iter()
+        .any(|name| variable(name).is_some());
+    let (builder, key, source) = match key {
         // Skip the environment: a session token there would belong to a different key.
-        Some((id, secret)) => AmazonS3Builder::new()
-            .with_access_key_id(id)
-            .with_secret_access_key(secret),
+        Some(key) => (AmazonS3Builder::new(), Some(key), rotated),
+        None if is_in_environment => (AmazonS3Builder::from_env(), None, None),
+        None => {
+            let source: KeySource = Box::new(move || profile_key(variable));
+            (AmazonS3Builder::from_env(), source(), Some(source))
+        }
     };
-    // A web identity role takes precedence over the profile files.
-    let has_role = env::var_os("AWS_WEB_IDENTITY_TOKEN_FILE").is_some();
-    let has_credentials = credentials.is_some() || has_role;
-    let builder = with_profile(builder, has_credentials, |name| env::var(name).ok());
-    builder
-        .with_http_connector(UreqConnector)
-        .with_retry(retries())
+    let builder = configure(with_profile(builder, variable))
+        .with_http_connector(UreqConnector::new())
+        .with_retry(retries());
+    let provider = |key: &AwsCredential| {
+        let copy = AwsCredential {
+            token: key.token.clone(),
+            ..access_key(&key.key_id, &key.secret_key)
+        };
+        Arc::new(StaticCredentialProvider::new(copy)) as _
+    };
+    let mut credentials = match &key {
+        Some(key) => provider(key),
+        None => Arc::clone(builder.clone().build()?.credentials()),
+    };
+    if let Some(source) = source {
+        credentials = rotating(key, credentials, source, move |key| {
+            let lack = || "it has no access key for this store".to_owned();
+            key.as_ref().map(provider).ok_or_else(lack)
+        });
+    }
+    builder.with_credentials(credentials).build()
 }
 
 /// Ten retries within three seconds, so that health checks learn of a failure promptly. There is no
@@ -60,17 +114,13 @@ fn retries() -> RetryConfig {
     }
 }
 
-/// Adds the settings that `aws configure` writes to `~/.aws`. The environment takes precedence.
+/// The settings that `aws configure` writes to `~/.aws`.
 ///
 /// | File | Section | Settings read |
 /// |---|---|---|
 /// | `credentials` | `[NAME]` | `aws_access_key_id`, `aws_secret_access_key`, `aws_session_token` |
 /// | `config` | `[default]`, `[profile NAME]` | the same, `region`, `endpoint_url` |
-fn with_profile(
-    mut builder: AmazonS3Builder,
-    has_credentials: bool,
-    variable: impl Fn(&str) -> Option<String>,
-) -> AmazonS3Builder {
+fn profile(variable: impl Fn(&str) -> Option<String>) -> HashMap<String, String> {
     let home = PathBuf::from(variable("HOME").unwrap_or_default()).join(".aws");
     let file =
         |name, default_name| variable(name).map_or_else(|| home.join(default_name), PathBuf::from);
@@ -82,17 +132,25 @@ fn with_profile(
     );
     let credentials = file("AWS_SHARED_CREDENTIALS_FILE", "credentials");
     found.extend(section(&credentials, &[&profile]));
+    found
+}
+
+fn profile_key(variable: impl Fn(&str) -> Option<String>) -> Option<AwsCredential> {
+    let mut found = profile(variable);
+    Some(AwsCredential {
+        key_id: found.remove("aws_access_key_id")?,
+        secret_key: found.remove("aws_secret_access_key")?,
+        token: found.remove("aws_session_token"),
+    })
+}
+
+/// Adds the other settings of the profile. The environment takes precedence.
+fn with_profile(
+    mut builder: AmazonS3Builder,
+    variable: impl Fn(&str) -> Option<String>,
+) -> AmazonS3Builder {
+    let mut found = profile(&variable);
     let mut take = |key: &str| found.remove(key);
-    let credentials = take("aws_access_key_id").zip(take("aws_secret_access_key"));
-    let has_credentials = has_credentials || variable("AWS_ACCESS_KEY_ID").is_some();
-    if let Some((id, secret)) = credentials.filter(|_| !has_credentials) {
-        builder = builder
-            .with_access_key_id(id)
-            .with_secret_access_key(secret);
-        if let Some(token) = take("aws_session_token") {
-            builder = builder.with_token(token);
-        }
-    }
     let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
     if let Some(region) = region.or_else(|| take("region")) {
         builder = builder.with_region(region);
@@ -130,9 +188,12 @@ fn section(file: &Path, headings: &[&str]) -> HashMap<String, String> {
     found
 }
 
+/// Where `gcloud` stores the default credentials, below the home directory.
+const GCLOUD_FILE: &str = ".config/gcloud/application_default_credentials.json";
+
 #[cfg(test)]
 mod tests {
-    use object_store::aws::AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, Token};
+    use object_store::aws::AmazonS3ConfigKey::{Endpoint, Region};
 
     use super::*;
 
@@ -150,13 +211,15 @@ mod tests {
         fs::write(aws.join("credentials"), credentials).unwrap();
         let home = [("HOME", home.path().to_str().unwrap())];
         let found = |set: &[(&str, &str)]| {
-            let builder = with_profile(AmazonS3Builder::new(), false, |name| {
+            let variable = |name: &str| {
                 let set = set.iter().chain(&home);
                 let mut values = set.filter(|(set, _)| *set == name);
                 values.next().map(|(_, value)| (*value).to_owned())
-            });
-            let keys = [AccessKeyId, Token, Region, Endpoint];
-            keys.map(|key| builder.get_config_value(&key).unwrap_or_default())
+            };
+            let builder = with_profile(AmazonS3Builder::new(), variable);
+            let [region, endpoint] = [Region, Endpoint].map(|key| builder.get_config_value(&key));
+            let key = profile_key(variable).unwrap();
+            [Some(key.key_id), key.token, region, endpoint].map(Option::unwrap_or_default)
         };
         assert_eq!(found(&[]), ["A", "", "eu-west-1", ""]);
         let backup = ("AWS_PROFILE", "backup");
@@ -164,7 +227,7 @@ mod tests {
             found(&[backup]),
             ["C", "E", "eu-north-1", "https://s3.here"]
         );
-        let from_env = [backup, ("AWS_ACCESS_KEY_ID", "F"), ("AWS_REGION", "x")];
-        assert_eq!(found(&from_env), ["", "", "x", "https://s3.here"]);
+        let from_env = [backup, ("AWS_REGION", "x")];
+        assert_eq!(found(&from_env), ["C", "E", "x", "https://s3.here"]);
     }
 }
