@@ -158,7 +158,7 @@ impl Store {
         Ok(Some(name.to_owned()))
     }
 
-    /// Stores the name of this handle's database, under the current key.
+    /// Stores the name of this handle's database, under the current key unless it is locked.
     ///
     /// # Errors
     ///
@@ -166,7 +166,12 @@ impl Store {
     pub fn create_label(&self, name: &str) -> Result<(), Error> {
         let path = self.label_path();
         let text = format!("{LABEL_START}{name}\n");
-        self.replace_at(&path, self.encrypt(&path, text.as_bytes())?)
+        let is_stored = || matches!(self.label(), Ok(Some(stored)) if stored == name);
+        match self.replace_at(&path, self.encrypt(&path, text.as_bytes())?) {
+            // Each encryption of a name differs.
+            Err(error) if error.is_denied() && is_stored() => Ok(()),
+            result => result,
+        }
     }
 
     /// Deletes all objects of a database. The label goes first, so that what an interrupted

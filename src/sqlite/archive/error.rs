@@ -137,6 +137,18 @@ impl Error {
             .any(<dyn std::error::Error>::is::<NoConditionalPut>)
     }
 
+    /// Whether the store has rejected a request because of a permission or, on Azure, a lock.
+    pub(crate) const fn is_denied(&self) -> bool {
+        use object_store::Error::{AlreadyExists, PermissionDenied};
+        matches!(
+            self,
+            Self::Store {
+                source: AlreadyExists { .. } | PermissionDenied { .. },
+                ..
+            }
+        )
+    }
+
     /// Whether one object is unusable. Other objects may substitute for it, but a retry cannot
     /// help.
     #[must_use]

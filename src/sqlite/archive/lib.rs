@@ -16,7 +16,8 @@
 //! [named database](Store::database) has the same layout under `databases/<ID>/`.
 //!
 //! Invariants:
-//! * Objects are never overwritten, except empty ones, labels, the origin and the cluster name.
+//! * Objects are never overwritten, except empty ones, marks, labels, the origin and the cluster
+//!   name.
 //! * The key of a log object depends only on its predecessor, and the object is created
 //!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
 //! * A writer stores an anchor or page file only for an index up to which the timeline's log equals

@@ -3,11 +3,13 @@
 //!
 //! A sleeping database reads nothing from the store, but the leader of the default database lists
 //! that folder regularly. A mark is deleted once its work is done, so it outlasts sleeps, restarts
-//! and the loss of nodes.
+//! and the loss of nodes. If the store rejects the deletion, the mark is *cleared* instead: it is
+//! overwritten with some content.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
+use object_store::ObjectMeta;
 use object_store::path::Path;
 
 use crate::error::Error;
@@ -58,10 +60,11 @@ impl Mark {
     ///
     /// Returns [`Error::Store`] if the request fails.
     pub fn exists(&self, store: &Store) -> Result<bool, Error> {
-        Ok(store.head_at(&store.shared_path(&self.file()))?.is_some())
+        let stored = store.head_at(&store.shared_path(&self.file()))?;
+        Ok(stored.is_some_and(|object| !is_cleared(&object)))
     }
 
-    /// Deletes the mark, and returns whether it existed.
+    /// Deletes or clears the mark, and returns whether it existed.
     ///
     /// # Errors
     ///
@@ -71,7 +74,9 @@ impl Mark {
         if !self.exists(store)? {
             return Ok(false);
         }
-        store.remove_at(vec![path]).map(|()| true)
+        let removed = store.remove_at(vec![path.clone()]);
+        removed.or_else(|_| store.replace_at(&path, b"cleared\n".to_vec()))?;
+        Ok(true)
     }
 
     /// The name of the mark's object.
@@ -101,6 +106,11 @@ impl Mark {
             _ => return None,
         })
     }
+}
+
+/// Whether an object is a mark that no longer applies.
+pub(crate) fn is_cleared(object: &ObjectMeta) -> bool {
+    object.size > 0 && object.location.extension() == Some("mark")
 }
 
 impl Store {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredential, Checksum};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::{GoogleCloudStorage, GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::{BackoffConfig, Result, RetryConfig, StaticCredentialProvider};
@@ -119,7 +119,7 @@ fn retries() -> RetryConfig {
 /// | File | Section | Settings read |
 /// |---|---|---|
 /// | `credentials` | `[NAME]` | `aws_access_key_id`, `aws_secret_access_key`, `aws_session_token` |
-/// | `config` | `[default]`, `[profile NAME]` | the same, `region`, `endpoint_url` |
+/// | `config` | `[default]`, `[profile NAME]` | the same, and those of [`with_profile`] |
 fn profile(variable: impl Fn(&str) -> Option<String>) -> HashMap<String, String> {
     let home = PathBuf::from(variable("HOME").unwrap_or_default()).join(".aws");
     let file =
@@ -157,6 +157,16 @@ fn with_profile(
     }
     if let Some(mode) = variable("AWS_CONDITIONAL_PUT") {
         builder = builder.with_config(AmazonS3ConfigKey::ConditionalPut, mode);
+    }
+    // Object Lock requires a checksum. SHA-256 is free, because the signature needs it anyway.
+    let checksums = variable("AWS_REQUEST_CHECKSUM_CALCULATION")
+        .or_else(|| take("request_checksum_calculation"));
+    if !checksums.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required"))
+        && builder
+            .get_config_value(&AmazonS3ConfigKey::Checksum)
+            .is_none()
+    {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
     let endpoint = variable("AWS_ENDPOINT_URL").or_else(|| take("endpoint_url"));
     if let Some(endpoint) = endpoint {

@@ -33,15 +33,22 @@ pub struct Retention {
 /// Expires old objects of a timeline and its ancestors. Does nothing while timelines conflict, and
 /// spares ancestors that have commits of their own past the branch point.
 ///
+/// Returns the error of a deletion that has failed, as it does while the store locks an object. The
+/// recovery window is intact then, and the next call deletes what is left.
+///
 /// # Errors
 ///
-/// Returns [`Error::Store`] if a request to the store fails.
-pub fn expire(tree: &TimelineTree, timeline: &Timeline, retention: Retention) -> Result<(), Error> {
+/// Returns [`Error::Store`] if another request to the store fails.
+pub fn expire(
+    tree: &TimelineTree,
+    timeline: &Timeline,
+    retention: Retention,
+) -> Result<Option<Error>, Error> {
     let is_default = tree
         .choose(None)
         .is_ok_and(|chosen| chosen.id() == timeline.id());
     if !is_default {
-        return Ok(());
+        return Ok(None);
     }
     let mut lineage = Vec::from_iter(
         tree.lineage(timeline)
@@ -80,17 +87,18 @@ pub fn expire(tree: &TimelineTree, timeline: &Timeline, retention: Retention) ->
     for (holder, snapshot) in candidates.into_iter().rev() {
         // Older snapshots are the fallback for a corrupt one, so check it before deleting them.
         if catch_defect(PageFile::check(&holder.store, snapshot))?.is_ok() {
+            let mut failure = None;
             for ancestor in lineage
                 .iter()
                 .rev()
                 .filter(|ancestor| ancestor.id() < holder.id())
             {
-                truncate(ancestor, u64::MAX)?;
+                failure = failure.or(truncate(ancestor, u64::MAX)?);
             }
-            return truncate(holder, snapshot.end());
+            return Ok(failure.or(truncate(holder, snapshot.end())?));
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 const EXPIRED_SNAPSHOTS_MAX: usize = 2;
@@ -122,21 +130,23 @@ impl Age {
 }
 
 /// Deletes everything before the snapshot at `start`. The tag comes first, so that readers can tell
-/// expired objects from lost ones.
-fn truncate(timeline: &Timeline, start: u64) -> Result<(), Error> {
+/// expired objects from lost ones. Each folder is deleted from its oldest object to the first
+/// failure, because locks end in that order. Returns one of those failures.
+fn truncate(timeline: &Timeline, start: u64) -> Result<Option<Error>, Error> {
     let store = &timeline.store;
     Tag::create(store, start, TagKind::WindowStart)?;
-    store.remove(&store.list(Folder::Snapshots, 0..start)?)?;
-    store.remove(&store.list(Folder::Incrementals, 0..start)?)?;
+    let snapshots = store.remove(&store.list(Folder::Snapshots, 0..start)?);
+    let incrementals = store.remove(&store.list(Folder::Incrementals, 0..start)?);
     let segments = log::segments(store, 0, start)?.into_iter();
     let expired = segments
         .filter(|segment| segment.last < start)
         .map(|segment| segment.name);
-    store.remove(&expired.collect::<Vec<_>>())?;
+    let log = store.remove(&expired.collect::<Vec<_>>());
     // A selection outlives its timeline, and index 0 stands for the record, which is kept.
     let is_expired = |tag: &&Tag| {
         (1..start).contains(&tag.index) && !matches!(tag.kind, TagKind::Selected { .. })
     };
     let tags = timeline.tags.iter().filter(is_expired);
-    store.remove_at(tags.map(|tag| store.timelines_path(&tag.file())).collect())
+    let tags = store.remove_at(tags.map(|tag| store.timelines_path(&tag.file())).collect());
+    Ok(snapshots.and(incrementals).and(log).and(tags).err())
 }

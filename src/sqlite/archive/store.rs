@@ -23,6 +23,7 @@ use wallaby_wal::CommitTime;
 use crate::address::{self, Backend, redact};
 use crate::encryption::{ArchiveKey, decrypt};
 use crate::error::Error;
+use crate::mark::is_cleared;
 use crate::name::{Folder, Name, TimelineId};
 use crate::objects::ObjectClient;
 
@@ -400,7 +401,8 @@ impl Store {
 
     pub(crate) fn list_children(&self, path: &Path) -> Result<Vec<String>, Error> {
         let listed = self.listing(path, self.client.objects.list_with_delimiter(Some(path)))?;
-        let files = listed.objects.iter().map(|object| &object.location);
+        let objects = listed.objects.iter().filter(|object| !is_cleared(object));
+        let files = objects.map(|object| &object.location);
         let names = files
             .chain(&listed.common_prefixes)
             .filter_map(Path::filename);
@@ -439,10 +441,16 @@ impl Store {
             .ok_or_else(|| Error::Exists(self.display(path)))
     }
 
-    /// Creates or overwrites an object without encrypting it.
+    /// Creates or overwrites an object without encrypting it. A locked object may already have the
+    /// content.
     pub(crate) fn replace_at(&self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
-        let put = self.client.objects.put(path, bytes.into());
-        self.request(path, put).map(drop)
+        let bytes = Bytes::from(bytes);
+        let put = self.client.objects.put(path, bytes.clone().into());
+        let is_stored = || self.get_at(path).is_ok_and(|found| found == bytes);
+        match self.request(path, put) {
+            Err(error) if error.is_denied() && is_stored() => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     pub(crate) fn remove_at(&self, paths: Vec<Path>) -> Result<(), Error> {

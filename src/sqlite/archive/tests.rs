@@ -190,7 +190,8 @@ impl History {
             period: Duration::from_secs(retention_seconds),
             snapshot_interval: Duration::from_secs(interval_seconds),
         };
-        expire(&tree, tree.choose(None).unwrap(), retention).unwrap();
+        let failure = expire(&tree, tree.choose(None).unwrap(), retention).unwrap();
+        assert!(failure.is_none(), "{failure:?}");
     }
 
     fn commit_and_snapshot(&mut self, second: u64) {

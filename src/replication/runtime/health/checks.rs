@@ -83,6 +83,8 @@ checks! {
     ArchiveIntegrity = "archive_integrity",
     /// The last test restore from the archive failed.
     ArchiveVerification = "archive_verification",
+    /// The store does not delete objects that have left the recovery window.
+    ArchiveRetention = "archive_retention",
     /// `--auto-restore` is pending, fails or hangs.
     AutoRestore = "auto_restore",
     /// `--auto-backup` fails or hangs.
@@ -158,6 +160,7 @@ impl Check {
             | Self::Contention
             | Self::Runaway
             | Self::Checkpoint
+            | Self::ArchiveRetention
             | Self::JoinUser
             | Self::LogOutput
             | Self::Clock

@@ -64,6 +64,7 @@ impl Audit {
     pub(super) fn suspend(&mut self, context: &Context) {
         let database = &context.database;
         context.clear_leader_check(Check::ArchiveIntegrity);
+        database.monitor().report(Check::ArchiveRetention, None);
         context.update_findings(|findings| findings.own = None);
         database.archiving().update_archive_status(|status| {
             status.recovery_window = None;
@@ -176,12 +177,29 @@ fn mark_damaged(context: &Context) {
     }
 }
 
+/// Reports a deletion that has failed. Nothing is lost, so a named database only logs that.
+fn report_retention(context: &Context, failure: Option<wallaby_archive::Error>) {
+    if context.store.is_default() {
+        let problem = failure.map(|error| {
+            Problem::warning(
+                format!("expired objects stay in the archive: {error}"),
+                "Set --archive-keep to at least the period for which the bucket locks objects, or \
+                 grant the permission to delete. The next snapshot tries again.",
+            )
+        });
+        let monitor = context.database.monitor();
+        monitor.report(Check::ArchiveRetention, problem);
+    } else if let Some(error) = failure {
+        tracing::warn!(%error, "expired objects stay in the archive until a later audit");
+    }
+}
+
 /// The problem that an audit has found, or has had.
 fn problem_of(result: Result<Option<Problem>, wallaby_archive::Error>) -> Option<Problem> {
     result.unwrap_or_else(|error| {
         Some(Problem::warning(
             format!("checking or expiring the recovery window failed: {error}"),
-            "Check the store, and the permissions to list, read and delete objects.",
+            "Check the store, and the permissions to list, read and write objects.",
         ))
     })
 }
@@ -227,7 +245,7 @@ impl Integrity {
             }
             self.checked = Some((id, index));
         }
-        // A failure to delete must not hide the state of the recovery window.
+        // A failure to expire must not hide the state of the recovery window.
         let mut expiry = Ok(());
         // Only a new snapshot expires old ones, so merely starting a clone deletes nothing.
         // An archiver that works on demand does not audit when it starts.
@@ -235,7 +253,8 @@ impl Integrity {
             || context.policy.schedule.is_on_demand
         {
             expiry =
-                wallaby_archive::expire(&tree, tree.choose(Some(id))?, context.options.retention);
+                wallaby_archive::expire(&tree, tree.choose(Some(id))?, context.options.retention)
+                    .map(|failure| report_retention(context, failure));
             if expiry.is_ok() {
                 self.expired = self.checked;
             }
