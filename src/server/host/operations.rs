@@ -87,6 +87,11 @@ pub trait Operations: Debug + Send + Sync {
         &self,
         expected: Vec<DatabaseId>,
     ) -> BoxFuture<'_, Result<Vec<DatabaseId>, DatabaseError>>;
+
+    /// Checks the objects that a restore of a database needs, without downloading them. If one is
+    /// missing or cannot be read, stores a request to review the database, and fails.
+    fn inspect(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>>;
+
     /// Updates the view. The default database's leader also reads what commands have recorded.
     fn probe(&self) -> BoxFuture<'_, ()>;
 

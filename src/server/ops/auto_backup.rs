@@ -60,6 +60,7 @@ pub fn back_up(
         options,
         runtime: Handle::current(),
         last_hash: None,
+        last_prefix: String::new(),
         is_writable: false,
         had_conflict: false,
     };
@@ -73,6 +74,8 @@ struct Task {
     runtime: Handle,
     /// The database hash in this leader's last backup.
     last_hash: Option<String>,
+    /// The file name prefix of this leader's last upload.
+    last_prefix: String,
     /// Whether an upload could be started, with no failure since.
     is_writable: bool,
     /// Whether the backup at the configured path was seen to hold other data.
@@ -233,14 +236,23 @@ impl Task {
         let previous = stored.as_ref().and_then(Label::of);
         let is_same = |stored: &Label| stored.hash == label.hash && stored.name == label.name;
         let is_stored = !takes_over && previous.as_ref().is_some_and(is_same);
-        if self.last_hash.as_ref() == Some(&label.hash)
-            && (is_stored || self.options.is_timestamped)
+        let is_unchanged = self.last_hash.as_ref() == Some(&label.hash);
+        let is_timestamped = self.options.is_timestamped;
+        let newest = if is_timestamped {
+            &self.last_prefix
+        } else {
+            prefix
+        };
+        // A lifecycle rule may have expired the backup of an idle database, or made it cold.
+        if (is_stored || (is_unchanged && is_timestamped))
+            && self.backup_store.is_readable(newest)?
         {
-            return Ok(NodeCounter::UploadsSkipped);
-        }
-        if is_stored {
             self.last_hash = Some(label.hash);
-            return Ok(NodeCounter::UploadsKnown);
+            return Ok(if is_unchanged {
+                NodeCounter::UploadsSkipped
+            } else {
+                NodeCounter::UploadsKnown
+            });
         }
         if let Some(stored) = stored.filter(|_| takes_over) {
             self.preserve(&stored, &label.cluster, &watchdog)?;
@@ -268,6 +280,7 @@ impl Task {
                 backup.write_to(&mut WatchedWriter { out, watchdog })
             })?;
         self.last_hash = Some(label.hash);
+        prefix.clone_into(&mut self.last_prefix);
         Ok(NodeCounter::UploadsDone)
     }
 

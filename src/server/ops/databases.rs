@@ -273,6 +273,12 @@ impl Operations for DatabaseOperations {
         }))
     }
 
+    fn inspect(&self, uuid: DatabaseId) -> BoxFuture<'_, Result<(), DatabaseError>> {
+        Box::pin(self.run(&self.limits.listings, move |archives| {
+            archives.inspect(uuid)
+        }))
+    }
+
     fn probe(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if let Some(archiver) = self.archiver.get() {

@@ -213,6 +213,23 @@ impl BackupStore {
         Ok(Some(stored).filter(|stored| stored.bytes > 0))
     }
 
+    /// Whether the backup with this file name prefix exists, and is not in cold storage.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if the request fails for another reason.
+    pub fn is_readable(&self, prefix: &str) -> Result<bool, Error> {
+        let path = self.prefixed(prefix);
+        match self.runtime.block_on(self.objects.read_first_byte(&path)) {
+            Ok(()) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(source) => match self.failed(source) {
+                Error::Cold(_) => Ok(false),
+                error => Err(error),
+            },
+        }
+    }
+
     /// Checks that an upload can be started, without changing any object.
     ///
     /// # Errors
@@ -322,10 +339,7 @@ impl BackupStore {
     }
 
     fn failed(&self, source: object_store::Error) -> Error {
-        Error::Store {
-            object: self.path.to_string(),
-            source,
-        }
+        Error::store(self.path.to_string(), source)
     }
 }
 

@@ -25,6 +25,9 @@ pub enum Error {
          select [URL] --timeline N`, or pass --timeline N to `wallaby restore`", .0.join("; ")
     )]
     Ambiguous(Vec<String>),
+    /// The object with this key is in a storage class that cannot be read, such as S3 Glacier.
+    #[error("{0} is in cold storage; have the store restore it, and remove the lifecycle rule")]
+    Cold(String),
     /// An object differs from what was stored.
     #[error("{object} is corrupt: {what}")]
     Corrupt {
@@ -128,13 +131,24 @@ pub(crate) enum RelayFailure {
     Other(String),
 }
 
+/// The cause of a failed download of an object that is [cold](Error::Cold).
+#[derive(Debug, thiserror::Error)]
+#[error("the object is in cold storage")]
+pub(crate) struct ColdObject;
+
 impl Error {
     /// Whether the store has rejected a write because it does not implement conditions.
     #[must_use]
     pub fn lacks_conditional_put(&self) -> bool {
-        let first = std::error::Error::source(self);
-        std::iter::successors(first, |error| error.source())
-            .any(<dyn std::error::Error>::is::<NoConditionalPut>)
+        has_cause::<NoConditionalPut>(self)
+    }
+
+    /// The error of a request for an object or a prefix.
+    pub(crate) fn store(object: String, source: object_store::Error) -> Self {
+        if has_cause::<ColdObject>(&source) {
+            return Self::Cold(object);
+        }
+        Self::Store { object, source }
     }
 
     /// Whether the store has rejected a request because of a permission or, on Azure, a lock.
@@ -155,7 +169,7 @@ impl Error {
     pub const fn is_defect(&self) -> bool {
         matches!(
             self,
-            Self::Corrupt { .. } | Self::Key { .. } | Self::Missing(_)
+            Self::Cold(_) | Self::Corrupt { .. } | Self::Key { .. } | Self::Missing(_)
         )
     }
 
@@ -166,6 +180,7 @@ impl Error {
         matches!(
             self,
             Self::Ambiguous(_)
+                | Self::Cold(_)
                 | Self::Corrupt { .. }
                 | Self::Integrity(wallaby_sql::IntegrityError::Corrupt(_))
                 | Self::Missing(_)
@@ -205,6 +220,11 @@ impl Error {
             Err(error) => Self::corrupt(object, &error),
         }
     }
+}
+
+fn has_cause<T: std::error::Error + 'static>(error: &dyn std::error::Error) -> bool {
+    std::iter::successors(error.source(), |error| error.source())
+        .any(<dyn std::error::Error>::is::<T>)
 }
 
 /// Moves a [defect](Error::is_defect) into the inner result, so that `?` propagates only the rest.

@@ -22,7 +22,7 @@ use tokio::task::spawn_blocking;
 use ureq::Agent;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use crate::error::NoConditionalPut;
+use crate::error::{ColdObject, NoConditionalPut};
 
 /// Creates the HTTP clients of an object store.
 #[derive(Debug)]
@@ -138,6 +138,10 @@ fn exchange(agent: &Agent, request: http::Request<Bytes>, head: HeadSender, chun
     if let Err(error) = (&mut body).take(PREFETCH_BYTES).read_to_end(&mut prefix) {
         return drop(head.send(Err(classify(error.into()))));
     }
+    if parts.status.is_client_error() && is_cold(&prefix) {
+        let error = HttpError::new(HttpErrorKind::Unknown, ColdObject);
+        return drop(head.send(Err(error)));
+    }
     if head.send(Ok(parts)).is_err() || chunks.blocking_send(Ok(prefix.into())).is_err() {
         return;
     }
@@ -156,6 +160,12 @@ fn exchange(agent: &Agent, request: http::Request<Bytes>, head: HeadSender, chun
             return;
         }
     }
+}
+
+/// Whether an error response of S3 or Azure says that the object is in cold storage.
+fn is_cold(body: &[u8]) -> bool {
+    let body = String::from_utf8_lossy(body);
+    body.contains("<Code>InvalidObjectState</Code>") || body.contains("<Code>BlobArchived</Code>")
 }
 
 /// Converts an error. Its kind determines whether `object_store` retries the request.

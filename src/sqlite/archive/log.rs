@@ -161,7 +161,7 @@ pub(crate) fn check_key(store: &Store, head: Head) -> Result<(), Error> {
     }
     let snapshot = store.list(Folder::Snapshots, 0..u64::MAX)?.pop();
     match store.read(snapshot.unwrap_or(Name::Anchor(head.index))) {
-        Ok(_) | Err(Error::Corrupt { .. } | Error::Missing(_)) => Ok(()),
+        Ok(_) | Err(Error::Cold(_) | Error::Corrupt { .. } | Error::Missing(_)) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -16,8 +16,8 @@ use object_store::local::LocalFileSystem;
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{
-    Attributes, Error, MultipartId, MultipartUpload, ObjectStore, PutPayload, PutResult, Result,
-    UploadPart,
+    Attributes, Error, MultipartId, MultipartUpload, ObjectStore, ObjectStoreExt as _, PutPayload,
+    PutResult, Result, UploadPart,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -75,6 +75,11 @@ impl ObjectClient {
             .upgrade()
             .as_deref()
             .cloned()
+    }
+
+    /// Downloads the first byte of an object. Its metadata is available even in cold storage.
+    pub(crate) async fn read_first_byte(&self, path: &Path) -> Result<()> {
+        self.store.get_range(path, 0..1).await.map(drop)
     }
 
     /// Starts a multipart upload.

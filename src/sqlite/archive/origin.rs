@@ -24,7 +24,7 @@ impl Origin {
     /// Returns [`Error::Store`] if the request fails.
     pub fn of(store: &Store) -> Result<Option<Self>, Error> {
         match store.get_at(&store.shared_path(FILE)) {
-            Err(Error::Missing(_)) => Ok(None),
+            Err(Error::Cold(_) | Error::Missing(_)) => Ok(None),
             bytes => Ok(serde_json::from_slice(&bytes?).ok()),
         }
     }

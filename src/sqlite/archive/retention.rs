@@ -86,7 +86,9 @@ pub fn expire(
     );
     for (holder, snapshot) in candidates.into_iter().rev() {
         // Older snapshots are the fallback for a corrupt one, so check it before deleting them.
-        if catch_defect(PageFile::check(&holder.store, snapshot))?.is_ok() {
+        // All old ones may be cold, and must expire nevertheless.
+        let checked = catch_defect(PageFile::check(&holder.store, snapshot))?;
+        if matches!(checked, Ok(()) | Err(Error::Cold(_))) {
             let mut failure = None;
             for ancestor in lineage
                 .iter()

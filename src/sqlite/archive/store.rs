@@ -302,6 +302,19 @@ impl Store {
         Ok(self.head_at(&self.path(name))?.map(|meta| meta.size))
     }
 
+    /// Checks that a download of an object could start.
+    pub(crate) fn probe(&self, name: Name) -> Result<(), Error> {
+        let path = self.path(name);
+        match self.request(&path, self.client.objects.read_first_byte(&path)) {
+            Err(error @ Error::Store { .. }) => Err(match self.size(name)? {
+                None => Error::Missing(self.display(&path)),
+                Some(0) => Error::corrupt(&self.display(&path), &"the object is empty"),
+                Some(_) => error,
+            }),
+            result => result,
+        }
+    }
+
     /// When an object was stored, by the store's clock, or `None` if it does not exist.
     ///
     /// # Errors

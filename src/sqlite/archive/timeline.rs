@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::batch::Batch;
 use crate::encryption::decrypt;
 use crate::error::Error;
-use crate::log::Head;
+use crate::log::{self, Head};
 use crate::name::{Folder, TimelineId};
 use crate::state::State;
 use crate::store::Store;
@@ -217,6 +217,39 @@ impl Timeline {
     /// Returns [`Error::Store`] if the listing fails.
     pub fn had_snapshot(&self) -> Result<bool, Error> {
         Ok(self.window_start() > 0 || !self.store.list(Folder::Snapshots, 0..u64::MAX)?.is_empty())
+    }
+
+    /// Reads the first byte of each object that a restore of the newest state downloads. That finds
+    /// what a lifecycle rule has expired or moved to cold storage, whatever the database's size.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [defect](Error::is_defect) for an unusable object, [`Error::OutOfReach`] if the
+    /// objects do not lead to the end of the timeline, and [`Error::Store`] if a request fails.
+    pub fn probe_newest(&self) -> Result<(), Error> {
+        let store = &self.store;
+        let lacks = |what| Error::OutOfReach(format!("timeline {} lacks {what}", self.id()));
+        let end = self.head.and_then(|head| head.intact());
+        let end = end.ok_or_else(|| lacks("a readable end"))?.index;
+        let snapshot = store.list(Folder::Snapshots, 0..end + 1)?.pop();
+        let snapshot = snapshot.ok_or_else(|| lacks("a snapshot"))?;
+        store.probe(snapshot)?;
+        let mut reached = log::state_at(store, snapshot.end())?.index;
+        for name in store.list(Folder::Incrementals, reached..end)? {
+            if name.start() == reached && name.end() <= end {
+                store.probe(name)?;
+                reached = name.end();
+            }
+        }
+        for segment in log::segments(store, reached, end)? {
+            if segment.name.start() <= reached && segment.last > reached {
+                store.probe(segment.name)?;
+                reached = segment.last;
+            }
+        }
+        (reached >= end)
+            .then_some(())
+            .ok_or_else(|| lacks("a log object"))
     }
 
     /// Whether retention has removed the whole timeline.

@@ -288,6 +288,9 @@ impl Databases {
             let comparing = Arc::clone(&rollback_check).compare_with_peers();
             tasks.spawn("compare sleepers with their peers", comparing);
             if let Some(archiving) = archiving {
+                let inspector = Arc::clone(&reviewer.inspector);
+                let inspecting = inspector.run(default.clone(), Arc::clone(&archiving));
+                tasks.spawn("inspect archives", inspecting);
                 let comparing =
                     Arc::clone(&rollback_check).compare_with_archive(archiving, reviewer);
                 tasks.spawn("compare sleepers with the archive", comparing);

@@ -10,7 +10,9 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use super::findings::{add_evidence, clean_databases, compare_archives, compare_settings};
+use super::findings::{
+    add_evidence, clean_databases, compare_archives, compare_settings, confirmed_databases,
+};
 use super::fitness::Survey;
 use super::judge::{Intent, Judge};
 use crate::catalog::store::CatalogStore;
@@ -139,9 +141,12 @@ impl Assessor {
         add_evidence(&mut checks, &nodes, &evidence, recent);
         compare_settings(&mut checks, &nodes, &evidence);
         compare_archives(&mut checks, &nodes, &evidence, self.reviewer.is_split());
-        if stale.is_none() {
-            let clean = clean_databases(&checks, &records, &evidence);
-            self.add_missing_archives(&mut checks, clean).await;
+        if stale.is_none()
+            && let Some(clean) = clean_databases(&checks, &records, &evidence)
+        {
+            let groups = records.iter().filter_map(|record| record.key());
+            let others = confirmed_databases(groups.chain(self.catalog.key()), &evidence);
+            self.add_missing_archives(&mut checks, clean, others).await;
         }
         if wallaby_mutants::is(Bug::DiskProblemIgnored) {
             checks
@@ -191,19 +196,36 @@ impl Assessor {
         judge.finish()
     }
 
-    async fn add_missing_archives(&self, checks: &mut ClusterHealth, clean: Vec<DatabaseId>) {
-        for uuid in self.reviewer.find_missing(clean).await {
-            let problem = Problem::critical(
+    async fn add_missing_archives(
+        &self,
+        checks: &mut ClusterHealth,
+        clean: Vec<DatabaseId>,
+        others: Vec<DatabaseId>,
+    ) {
+        let failed = self.reviewer.inspector.advance([&*clean, &others].concat());
+        let missing = self.reviewer.find_missing(clean).await;
+        for (uuids, cause) in [
+            (
+                missing,
                 "The database is not in the archive, or its folder `databases` cannot be listed.",
-                "Check the store. The cluster uploads a missing database again by itself.",
-            );
-            let name = self.catalog.label(uuid);
-            checks.add(
-                Check::ArchiveIntegrity,
-                self.nodes.own(),
-                Some(&name),
-                problem,
-            );
+            ),
+            (
+                failed,
+                "An object that a restore needs is missing, is in cold storage or cannot be read.",
+            ),
+        ] {
+            let remedy = "Check the store and its lifecycle rules. The cluster uploads the \
+                          database again by itself.";
+            for uuid in uuids {
+                let name = self.catalog.label(uuid);
+                let problem = Problem::critical(cause, remedy);
+                checks.add(
+                    Check::ArchiveIntegrity,
+                    self.nodes.own(),
+                    Some(&name),
+                    problem,
+                );
+            }
         }
     }
 

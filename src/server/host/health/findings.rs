@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::maintenance::reviews::differing_views;
 use crate::peers::messages::{DatabaseProblem, Evidence};
 use crate::peers::nodes::NodeList;
-use crate::record::{DatabaseId, DatabaseRecord};
+use crate::record::{DatabaseId, DatabaseRecord, GroupKey};
 use wallaby_runtime::auth::REJECTED;
 use wallaby_runtime::health::checks::{Check, Problem, Severity, Topic};
 use wallaby_runtime::health::promises::Promise;
@@ -57,18 +57,18 @@ pub(super) fn add_evidence(
 
 /// The databases that sleep and are clean on all nodes that replied, which the archive must have.
 /// One of those nodes must have a replica, because the others say nothing about a database. Returns
-/// none while the archive is in doubt anyway, or may be that of another cluster.
+/// `None` while the archive is in doubt anyway, or may be that of another cluster.
 pub(super) fn clean_databases(
     checks: &ClusterHealth,
     records: &[Arc<DatabaseRecord>],
     evidence: &BTreeMap<String, Evidence>,
-) -> Vec<DatabaseId> {
+) -> Option<Vec<DatabaseId>> {
     let doubts = [Check::Archive, Check::ArchiveConfig, Check::ArchiveTimeline];
     let mut findings = checks.findings.iter();
     if findings.any(|found| doubts.iter().any(|check| found.check == *check))
         || evidence.values().any(|node| !node.has_current_inventory)
     {
-        return Vec::new();
+        return None;
     }
     let is_clean = |record: &&Arc<DatabaseRecord>| {
         let has_witness = record.nodes.iter().any(|node| evidence.contains_key(node));
@@ -82,7 +82,21 @@ pub(super) fn clean_databases(
         })
     };
     let clean = records.iter().filter(is_clean);
-    clean.map(|record| record.uuid).collect()
+    Some(clean.map(|record| record.uuid).collect())
+}
+
+/// Those of the `groups` of which an open or recently closed replica has confirmed an upload.
+pub(super) fn confirmed_databases(
+    groups: impl Iterator<Item = GroupKey>,
+    evidence: &BTreeMap<String, Evidence>,
+) -> Vec<DatabaseId> {
+    let is_confirmed = |key: &GroupKey| {
+        let mut replicas = evidence
+            .values()
+            .filter_map(|node| node.replicas.get(&key.id));
+        replicas.any(|replica| replica.archived_index > 0)
+    };
+    groups.filter(is_confirmed).map(|key| key.uuid).collect()
 }
 
 /// Adds the settings in which a node would serve requests differently from the others.

@@ -12,6 +12,7 @@ use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::inspection::Inspector;
 use crate::catalog::store::CatalogStore;
 use crate::error::Result;
 use crate::lifecycle::table::ReplicaTable;
@@ -32,6 +33,7 @@ pub(crate) struct Reviewer {
     /// Since when the nodes have seen different archives.
     differ_since: Mutex<Option<Instant>>,
     listing: Mutex<Listing>,
+    pub(crate) inspector: Arc<Inspector>,
 }
 
 /// The last listing of the databases in the archive.
@@ -61,6 +63,7 @@ impl Reviewer {
             reviews_max: (table.policy().open_max / 4).clamp(1, 8),
             differ_since: Mutex::default(),
             listing: Mutex::default(),
+            inspector: Inspector::new(catalog, table.policy().sleep_after),
         })
     }
 
@@ -267,6 +270,7 @@ impl Reviewer {
     pub(crate) async fn probe(&self, leader: &str) {
         if self.operations.is_some() {
             self.listing.lock().is_wanted = true;
+            self.inspector.request();
             let local = Box::pin(self.probe_here());
             drop(
                 self.nodes

@@ -1,13 +1,14 @@
 //! The leader's periodic audit of the archive: applies retention, checks the recovery window, reads
 //! each new snapshot back and, with `--archive-verify`, runs a full verification. If the newest
-//! state depends on a defective object, the audit requests a new snapshot.
+//! state depends on a defective object, the audit requests a new snapshot. So it does for an object
+//! in cold storage, which is no damage: older states can be restored once it has been brought back.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use wallaby_archive::{
-    Defect, Depth, Mark, Name, PageFile, Tag, TagKind, Target, Timeline, TimelineId, TimelineTree,
-    Window, timestamp,
+    Defect, Depth, Mark, Name, PageFile, Store, Tag, TagKind, Target, Timeline, TimelineId,
+    TimelineTree, Window, timestamp,
 };
 
 use super::context::{ArchiveError, Context, Progress};
@@ -123,7 +124,7 @@ impl Audit {
             let result = self.integrity.check(context, &progress);
             let listing_pause = self.integrity.listing_duration * AUDIT_IDLE_FACTOR;
             self.has_audit_failed = !matches!(result, Ok(None));
-            if schedule.is_on_demand && matches!(result, Ok(Some(_))) {
+            if schedule.is_on_demand && matches!(result, Ok(Some(Finding::Damage(_)))) {
                 mark_damaged(context);
             }
             self.backoff.finish(!self.has_audit_failed);
@@ -137,7 +138,7 @@ impl Audit {
             };
             self.audit_at = Instant::now() + pause;
             let monitor = context.database.monitor();
-            monitor.report(Check::ArchiveIntegrity, problem_of(result));
+            monitor.report(Check::ArchiveIntegrity, problem_of(context, result));
         }
         if due.verification {
             self.has_verify_failed = !verify_and_report(context, progress.timeline);
@@ -195,13 +196,29 @@ fn report_retention(context: &Context, failure: Option<wallaby_archive::Error>) 
 }
 
 /// The problem that an audit has found, or has had.
-fn problem_of(result: Result<Option<Problem>, wallaby_archive::Error>) -> Option<Problem> {
-    result.unwrap_or_else(|error| {
-        Some(Problem::warning(
+fn problem_of(
+    context: &Context,
+    result: Result<Option<Finding>, wallaby_archive::Error>,
+) -> Option<Problem> {
+    Some(match result.transpose()? {
+        Ok(Finding::Damage(cause)) => Problem::warning(cause, context.damage_remedy()),
+        Ok(Finding::Cold(key)) => Problem::warning(
+            format!("a restore of the newest state needs {key}, which is in cold storage"),
+            "The leader takes a new snapshot. Remove the bucket's lifecycle rule for the archive.",
+        ),
+        Err(error) => Problem::warning(
             format!("checking or expiring the recovery window failed: {error}"),
             "Check the store, and the permissions to list, read and write objects.",
-        ))
+        ),
     })
+}
+
+/// What an audit has found.
+enum Finding {
+    /// A description of defects, which an operator must acknowledge.
+    Damage(String),
+    /// The key of a cold object that the newest state needs.
+    Cold(String),
 }
 
 /// What earlier audits have done.
@@ -214,6 +231,8 @@ struct Integrity {
     /// The last snapshot that failed to read back. A listing cannot find such corruption.
     corrupt: Option<(TimelineId, Defect)>,
     listing_duration: Duration,
+    /// When the newest state was last found to need no cold object.
+    probed_at: Option<Instant>,
 }
 
 impl Integrity {
@@ -221,30 +240,12 @@ impl Integrity {
         &mut self,
         context: &Context,
         progress: &Progress,
-    ) -> Result<Option<Problem>, wallaby_archive::Error> {
+    ) -> Result<Option<Finding>, wallaby_archive::Error> {
         let id = progress.timeline;
         let index = progress.snapshot;
         let mut tree = TimelineTree::load(&context.store)?;
         let store = context.store.on(id);
-        if self.checked != Some((id, index)) {
-            match PageFile::check(&store, Name::Snapshot(index)) {
-                Err(error) if error.is_defect() => {
-                    Tag::create(&store, index, TagKind::SnapshotRequest)?;
-                    let description = error.to_string();
-                    let is_acknowledged = false;
-                    self.corrupt = Some((
-                        id,
-                        Defect {
-                            index,
-                            description,
-                            is_acknowledged,
-                        },
-                    ));
-                }
-                result => result?,
-            }
-            self.checked = Some((id, index));
-        }
+        self.read_back(&store, index)?;
         // A failure to expire must not hide the state of the recovery window.
         let mut expiry = Ok(());
         // Only a new snapshot expires old ones, so merely starting a clone deletes nothing.
@@ -282,10 +283,59 @@ impl Integrity {
         if let (Some(own), Some((_, defect))) = (windows.last_mut(), &self.corrupt) {
             own.defects.insert(0, defect.clone());
         }
-        match describe(&windows) {
-            Some(cause) => Ok(Some(Problem::warning(cause, context.damage_remedy()))),
+        let cold = self.find_cold(context, timeline, index)?;
+        match describe(&windows).map(Finding::Damage).or(cold) {
             None => expiry.map(|()| None),
+            finding => Ok(finding),
         }
+    }
+
+    /// Downloads the snapshot at `index`, unless the last audit has done so.
+    fn read_back(&mut self, store: &Store, index: u64) -> Result<(), wallaby_archive::Error> {
+        let id = store.timeline();
+        if self.checked == Some((id, index)) {
+            return Ok(());
+        }
+        match PageFile::check(store, Name::Snapshot(index)) {
+            Err(wallaby_archive::Error::Cold(_)) => self.probed_at = None,
+            Err(error) if error.is_defect() => {
+                Tag::create(store, index, TagKind::SnapshotRequest)?;
+                let defect = Defect {
+                    index,
+                    description: error.to_string(),
+                    is_acknowledged: false,
+                };
+                self.corrupt = Some((id, defect));
+            }
+            result => result?,
+        }
+        self.checked = Some((id, index));
+        Ok(())
+    }
+
+    /// Requests a successor of `snapshot` if the newest state needs a cold object. No listing shows
+    /// those, so this takes a request for each object, and a busy database does it less often.
+    fn find_cold(
+        &mut self,
+        context: &Context,
+        timeline: &Timeline,
+        snapshot: u64,
+    ) -> Result<Option<Finding>, wallaby_archive::Error> {
+        let pause = context.options.incremental_interval.min(PROBE_STEP_MAX) * PROBE_STEPS;
+        let is_recent = self.probed_at.is_some_and(|at| at.elapsed() < pause);
+        if is_recent && !context.policy.schedule.is_on_demand {
+            return Ok(None);
+        }
+        match timeline.probe_newest() {
+            Err(wallaby_archive::Error::Cold(key)) => {
+                Tag::create(&timeline.store, snapshot, TagKind::SnapshotRequest)?;
+                return Ok(Some(Finding::Cold(key)));
+            }
+            Err(error @ wallaby_archive::Error::Store { .. }) => return Err(error),
+            // The survey reports all other defects.
+            _ => self.probed_at = Some(Instant::now()),
+        }
+        Ok(None)
     }
 }
 
@@ -387,4 +437,7 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 const AUDIT_IDLE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// A large archive is audited less often, so that listing it takes at most 1 % of the time.
 const AUDIT_IDLE_FACTOR: u32 = 100;
+/// Cold objects are sought once in this many intervals of incremental page files.
+const PROBE_STEPS: u32 = 4;
+const PROBE_STEP_MAX: Duration = Duration::from_secs(900);
 const VERIFY_RETRY: Duration = Duration::from_secs(3600);

@@ -38,8 +38,8 @@ impl Context {
         };
         format!(
             "The leader takes a new snapshot if one is needed. Run `wallaby verify{database}` to \
-             see what can be restored, find the cause, then run `wallaby archive \
-             acknowledge{database}`, and verify again.{keys}"
+             see what can be restored, and find the cause, such as a lifecycle rule of the bucket. \
+             Then run `wallaby archive acknowledge{database}`, and verify again.{keys}"
         )
     }
 }

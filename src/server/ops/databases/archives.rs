@@ -223,6 +223,23 @@ impl Archives {
         Ok(ids)
     }
 
+    pub(super) fn inspect(&self, uuid: DatabaseId) -> Result<(), Error> {
+        let Some((root, _)) = &self.own else {
+            return Ok(());
+        };
+        let id = uuid.to_string();
+        let tree = TimelineTree::load(&root.database(&id));
+        match tree.and_then(|tree| tree.choose(None)?.probe_newest()) {
+            // A new snapshot would not help, and other checks report these.
+            Err(Error::Ambiguous(_) | Error::Key { .. }) => Ok(()),
+            Err(error) if !matches!(error, Error::Store { .. }) => {
+                Mark::Review(0, Some(id)).create(root)?;
+                Err(error)
+            }
+            result => result,
+        }
+    }
+
     /// `None` also for a database that was lost before its first snapshot was stored.
     pub(super) fn label(&self, uuid: DatabaseId) -> Result<Option<DatabaseName>, Error> {
         match self.read_label(uuid) {

@@ -109,7 +109,7 @@ fn database_whose_nodes_are_silent_is_not_expected_in_the_archive() {
     for (silent, expected) in [(1, 1), (2, 1), (3, 0)] {
         cluster.apply(Silent(silent));
         let clean = clean_databases(&cluster.checks, &records, &cluster.evidence);
-        assert_eq!(clean.len(), expected, "without node {silent}");
+        assert_eq!(clean.unwrap().len(), expected, "without node {silent}");
     }
 }
 
