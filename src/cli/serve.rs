@@ -226,13 +226,14 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
     Ok(stores)
 }
 
-/// Checks `--auth`, the keys and the extensions, without changing the data directory or a store.
+/// Checks `--auth`, URLs, keys and extensions, without changing the data directory or a store.
 fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
     let has_users = config.host.credential_store.is_some();
     wallaby_replica::check_auth(&config.host.database, has_users)?;
     if let Some(file) = &config.host.cluster_key {
         wallaby_transport::ClusterKey::read(file).map_err(wallaby_runtime::error::Error::from)?;
     }
+    config.stores.check_parameters()?;
     if let Some(file) = &config.stores.archive_key {
         wallaby_archive::ArchiveKey::read(file)?;
     }

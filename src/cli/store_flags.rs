@@ -78,6 +78,18 @@ pub(crate) struct StoreConfig {
     pub(crate) restore: RestoreConfig,
 }
 
+impl StoreConfig {
+    /// Checks the parameters of all URLs.
+    pub(crate) fn check_parameters(&self) -> Result<(), wallaby_archive::Error> {
+        let source = match &self.restore.from {
+            Some(RestoreFrom::Archive(url)) => Some(url),
+            _ => None,
+        };
+        let mut urls = self.archive.iter().chain(source);
+        urls.try_for_each(|url| wallaby_archive::check_parameters(url))
+    }
+}
+
 /// The initial data of a cluster, from `--auto-restore` or from `wallaby init`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct RestoreConfig {

@@ -13,7 +13,7 @@ use wallaby_ops::{
 };
 use wallaby_pages::StartLock;
 use wallaby_replica::Database;
-use wallaby_runtime::health::checks::Check;
+use wallaby_runtime::health::checks::{Check, Problem};
 
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::init::UnattendedStart;
@@ -26,6 +26,8 @@ pub(crate) struct Stores {
     restore: Option<RestoreSource>,
     restore_config: RestoreConfig,
     restorer: Arc<Restorer>,
+    /// A parameter of a URL that the node ignores.
+    ignored: Option<wallaby_archive::Error>,
 }
 
 impl Stores {
@@ -41,6 +43,13 @@ impl Stores {
         maintenance: MaintenanceOptions,
         host: &mut HostConfig,
     ) -> Result<Self, wallaby_archive::Error> {
+        // Version 0.5.0 ignored unknown parameters. If its nodes no longer started, an unattended
+        // upgrade would take the quorum.
+        let has_data = data_dir.join(StartLock::FILE_NAME).exists();
+        let ignored = match config.check_parameters() {
+            Err(error) if !has_data => return Err(error),
+            checked => checked.err(),
+        };
         let key = config.archive_key.as_deref().map(ArchiveKey::read);
         let key = key.transpose()?;
         let store = config.archive.as_deref().map(Store::create).transpose()?;
@@ -67,13 +76,14 @@ impl Stores {
         });
         let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
         let mut restore_config = config.restore;
-        restore_config.is_done |= !is_pending && data_dir.join(StartLock::FILE_NAME).exists();
+        restore_config.is_done |= !is_pending && has_data;
         Ok(Self {
             archive,
             backup: backup.transpose()?,
             restore: restorer.open(&restore_config)?,
             restore_config,
             restorer,
+            ignored,
         })
     }
 
@@ -109,6 +119,12 @@ impl Stores {
     /// Starts the background tasks. They run until the returned handles are dropped, and the
     /// restore until [`Restorer::stop`].
     pub(crate) fn start(self, database: &Database) -> (Option<Archiver>, Option<BackgroundThread>) {
+        let problem = self.ignored.map(|error| {
+            let remedy = "The node ignores the parameter. Restart it with a correct URL; it would \
+                          not start with this one after a wipe.";
+            Problem::warning(error.to_string(), remedy)
+        });
+        database.monitor().report(Check::ArchiveUrl, problem);
         let upload_bytes = database.config().memory.upload_bytes();
         let archiver = self.archive.map(|(store, options)| {
             wallaby_ops::archive(database, store.with_upload_memory(upload_bytes), options)
@@ -213,7 +229,7 @@ pub(crate) fn source(
             if let Some(own) = own.filter(|own| own.url() == redact(&address)) {
                 return Ok(Some(RestoreSource::OwnArchive(own.clone().with_key(key))));
             }
-            let store = Store::open(&address)?.with_key(key);
+            let store = Store::open_configured(&address)?.with_key(key);
             return Ok(Some(RestoreSource::Archive(store)));
         }
         RestoreFrom::File(file) => {

@@ -57,6 +57,7 @@ impl Record {
             _ => {}
         }
         if let Some(url) = &flags.archive {
+            wallaby_archive::check_parameters(url)?;
             // These need an account's settings or a directory, which only the nodes may have.
             if !["az://", "gs://", "file:///"]
                 .iter()

@@ -98,6 +98,25 @@ fn parameter(url: &Url, wanted: &str) -> Option<String> {
     found.map(|(_, value)| value.into_owned())
 }
 
+/// Checks that each parameter of a URL has an effect. Ignoring one could drop an encryption.
+///
+/// # Errors
+///
+/// Returns [`Error::UnknownParameter`] otherwise. A malformed URL is rejected when it is opened.
+pub fn check_parameters(address: &str) -> Result<(), Error> {
+    let Ok(url) = Url::parse(address) else {
+        return Ok(());
+    };
+    let is_known = |name: &str| url.scheme() == "s3" && S3_PARAMETERS.contains(&name);
+    let unknown = url.query_pairs().find(|(name, _)| !is_known(name));
+    unknown.map_or(Ok(()), |(name, _)| {
+        Err(Error::UnknownParameter {
+            address: redact(address),
+            name: name.into_owned(),
+        })
+    })
+}
+
 /// Returns an archive URL without credentials and without parameters that Wallaby does not use.
 /// Also accepts malformed URLs, because error messages quote those.
 #[must_use]
@@ -105,7 +124,7 @@ pub fn redact(address: &str) -> String {
     let address = without_user(address);
     let (location, query) = address.split_once('?').unwrap_or((&address, ""));
     let mut kept: Vec<String> = url::form_urlencoded::parse(query.as_bytes())
-        .filter(|(name, _)| name == "endpoint" || name == "region")
+        .filter(|(name, _)| S3_PARAMETERS.contains(&&**name))
         .map(|(name, value)| format!("{name}={}", without_user(&value)))
         .collect();
     kept.sort();
@@ -126,6 +145,8 @@ fn split_user(url: &str) -> Option<(&str, &str)> {
     let has_user = authority.contains([':', '@']);
     has_user.then(|| (scheme, &rest[at + 1..]))
 }
+
+const S3_PARAMETERS: [&str; 2] = ["endpoint", "region"];
 
 #[cfg(test)]
 mod tests {

@@ -90,6 +90,17 @@ pub enum Error {
     /// The archive does not contain the requested state.
     #[error("{0}")]
     OutOfReach(String),
+    /// The archive URL has a parameter that would have no effect.
+    #[error(
+        "{address}: unknown parameter `{name}`; correct or remove it. Only s3:// has parameters, \
+         which are `endpoint` and `region`"
+    )]
+    UnknownParameter {
+        /// The redacted URL.
+        address: String,
+        /// The parameter's name. Its value may be a secret.
+        name: String,
+    },
     /// No database in the archive has this name.
     #[error("the archive has no database named {0}; check the name and the URL")]
     UnknownDatabase(String),

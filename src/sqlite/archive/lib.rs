@@ -64,7 +64,7 @@ mod upload;
 mod verify;
 mod window;
 
-pub use address::redact;
+pub use address::{check_parameters, redact};
 pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
 pub use batch::{BATCH_ENTRIES_MAX, Batch};
 pub use cluster_name::{ClusterName, InvalidClusterName};

@@ -86,9 +86,20 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Address`] if the URL is invalid, and [`Error::File`] if the client's
-    /// runtime cannot be started.
+    /// Returns [`Error::Address`] or [`Error::UnknownParameter`] if the URL is invalid, and
+    /// [`Error::File`] if the client's runtime cannot be started.
     pub fn open(address: &str) -> Result<Self, Error> {
+        address::check_parameters(address)?;
+        Self::open_configured(address)
+    }
+
+    /// Like [`Store::open`], for a URL in a node's flags. The node has
+    /// [checked its parameters](crate::check_parameters), and may have to tolerate them.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Store::open`], except for unknown parameters.
+    pub fn open_configured(address: &str) -> Result<Self, Error> {
         let (backend, objects, prefix) = address::connect(address)?;
         Self::new(backend, objects, prefix, redact(address))
     }
@@ -121,13 +132,13 @@ impl Store {
         })
     }
 
-    /// Like [`Store::open`], but creates the directory of a `file://` URL if necessary. Its parent
-    /// must exist, so that a volume that is not mounted does not pass for an empty archive.
+    /// Like [`Store::open_configured`], but creates the directory of a `file://` URL if necessary.
+    /// Its parent must exist, so that a missing mount does not pass for an empty archive.
     ///
     /// # Errors
     ///
     /// Returns [`Error::File`] if the directory cannot be created or its parent does not exist.
-    /// Otherwise fails in the same cases as [`Store::open`].
+    /// Otherwise fails in the same cases as [`Store::open_configured`].
     pub fn create(address: &str) -> Result<Self, Error> {
         if let Some(path) = directory_of(address) {
             if path.parent().is_some_and(|parent| !parent.exists()) {
@@ -139,7 +150,7 @@ impl Store {
             }
             std::fs::create_dir_all(&path).map_err(Error::file(&path))?;
         }
-        Self::open(address)
+        Self::open_configured(address)
     }
 
     /// Identifies the keys that decrypt, of which the first also encrypts.

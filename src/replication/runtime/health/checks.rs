@@ -85,6 +85,8 @@ checks! {
     ArchiveVerification = "archive_verification",
     /// The store does not delete objects that have left the recovery window.
     ArchiveRetention = "archive_retention",
+    /// The node ignores a parameter in the URL of `--archive` or `--auto-restore`.
+    ArchiveUrl = "archive_url",
     /// `--auto-restore` is pending, fails or hangs.
     AutoRestore = "auto_restore",
     /// `--auto-backup` fails or hangs.
@@ -161,6 +163,7 @@ impl Check {
             | Self::Runaway
             | Self::Checkpoint
             | Self::ArchiveRetention
+            | Self::ArchiveUrl
             | Self::JoinUser
             | Self::LogOutput
             | Self::Clock

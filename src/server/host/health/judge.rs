@@ -440,12 +440,16 @@ impl<'a> Judge<'a> {
 /// The fewest voters of which one can be lost.
 const REDUNDANT_SIZE: usize = 3;
 /// The checks whose failure means that a node must keep its data, each with the reason.
-const FORBID_WIPE: [(Check, &str); 2] = [
+const FORBID_WIPE: [(Check, &str); 3] = [
     (
         Check::Divergence,
         "it may have commits that the other nodes lack",
     ),
     (Check::JoinUser, "its --join-as would not let it join again"),
+    (
+        Check::ArchiveUrl,
+        "it would not start with the URL of its archive",
+    ),
 ];
 /// Leaves time for a second election, as after a recent restart, within the promised 30 s.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(12);

@@ -280,7 +280,7 @@ impl Archives {
             return Ok(None);
         };
         let key = source.key.as_deref().map(ArchiveKey::read).transpose()?;
-        let store = Store::open(&source.address)?.with_key(key);
+        let store = Store::open_configured(&source.address)?.with_key(key);
         with_name(store, source.cluster_name.as_ref()).map(Some)
     }
 }
