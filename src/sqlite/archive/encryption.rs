@@ -25,6 +25,8 @@ use crate::error::Error;
 pub struct ArchiveKey {
     /// Never empty.
     pairs: Arc<[KeyPair]>,
+    /// The file that the keys were read from.
+    pub(crate) file: Option<Arc<Path>>,
 }
 
 struct KeyPair {
@@ -63,7 +65,9 @@ impl ArchiveKey {
     /// Returns [`Error::File`] if the file cannot be read or does not contain a valid key.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let bytes = fs::read(path).map_err(Error::file(path))?;
-        Self::parse(bytes.trim_ascii()).ok_or_else(|| {
+        let file = Some(path.into());
+        let key = Self::parse(bytes.trim_ascii()).map(|key| Self { file, ..key });
+        key.ok_or_else(|| {
             let reason = "expected an age identity (AGE-SECRET-KEY-...) or a secret of at least 32 \
                        characters; create a key with `wallaby archive keygen FILE`";
             Error::file(path)(io::Error::new(io::ErrorKind::InvalidData, reason))
@@ -99,7 +103,7 @@ impl ArchiveKey {
             }
         }
         let pairs = pairs.into();
-        Some(Self { pairs })
+        Some(Self { pairs, file: None })
     }
 
     /// The secret age identities, in the form that `age --identity` reads.

@@ -78,6 +78,13 @@ fn directory_of(address: &str) -> Option<std::path::PathBuf> {
         .ok()
 }
 
+fn is_within(path: &std::path::Path, dir: &std::path::Path) -> bool {
+    let locate =
+        |path: &std::path::Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
+    let both = locate(path).zip(locate(dir));
+    both.is_some_and(|((path, device), (dir, other))| path.starts_with(dir) && device == other)
+}
+
 impl Store {
     /// Opens an archive without sending a request. Credentials come from the environment, the cloud
     /// provider's configuration files or the instance metadata service.
@@ -223,12 +230,14 @@ impl Store {
     /// Whether the archive is below `dir` and on the same volume, so that it would be lost with it.
     #[must_use]
     pub fn is_within(&self, dir: &std::path::Path) -> bool {
-        let locate =
-            |path: &std::path::Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
-        let own = directory_of(self.url()).and_then(|own| locate(&own));
-        own.is_some_and(|(own, device)| {
-            locate(dir).is_some_and(|(dir, other)| own.starts_with(dir) && device == other)
-        })
+        directory_of(self.url()).is_some_and(|own| is_within(&own, dir))
+    }
+
+    /// Like [`Self::is_within`], for the key file.
+    #[must_use]
+    pub fn is_key_within(&self, dir: &std::path::Path) -> bool {
+        let file = self.key.as_ref().and_then(|key| key.file.as_ref());
+        file.is_some_and(|file| is_within(file, dir))
     }
 
     /// The timeline that names refer to.

@@ -40,8 +40,8 @@ pub(super) struct Writer {
     pages: PageUploads,
     /// Whether the keys must still be compared with those of the node's last run.
     must_follow_keys: bool,
-    /// Whether the archive is inside the data directory. It is looked up together with the keys.
-    is_misplaced: bool,
+    /// What a restore needs and is inside the data directory. It is looked up with the keys.
+    misplaced: Option<Problem>,
     /// Whether this attachment has recorded the archive's origin, and has seen no conflict since.
     is_origin: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
@@ -55,7 +55,7 @@ impl Writer {
         Self {
             must_follow_keys: context.store.is_default(),
             context,
-            is_misplaced: false,
+            misplaced: None,
             is_origin: false,
             is_leading: false,
             has_conflict: false,
@@ -94,8 +94,7 @@ impl Writer {
 
     fn follow_keys(&mut self) -> Result<(), ArchiveError> {
         if self.must_follow_keys {
-            let data_dir = &self.context.database.config().data_dir;
-            self.is_misplaced = self.context.store.is_within(data_dir);
+            self.misplaced = misplaced(&self.context);
             marks::follow_keys(&self.context)?;
             self.must_follow_keys = false;
             self.leader_probes.reset();
@@ -332,7 +331,7 @@ impl Writer {
                 Problem::warning(format!("this node cannot use {url}: {failure}"), remedy)
             }
         });
-        let problem = problem.or_else(|| self.is_misplaced.then(misplaced));
+        let problem = problem.or_else(|| self.misplaced.clone());
         database.monitor().report(Check::Archive, problem);
         database
             .archiving()
@@ -340,11 +339,21 @@ impl Writer {
     }
 }
 
-fn misplaced() -> Problem {
-    Problem::warning(
-        "the archive is inside the data directory, and would be lost with it",
-        "Restart the node with an --archive URL on other storage.",
-    )
+fn misplaced(context: &Context) -> Option<Problem> {
+    let data_dir = &context.database.config().data_dir;
+    if context.store.is_within(data_dir) {
+        return Some(Problem::warning(
+            "the archive is inside the data directory, and would be lost with it",
+            "Restart the node with an --archive URL on other storage.",
+        ));
+    }
+    context.store.is_key_within(data_dir).then(|| {
+        Problem::warning(
+            "the archive's key is inside the data directory, and would be lost with it",
+            "Nothing can be restored without the key. Keep a copy outside the cluster, move the \
+             file out of the data directory, and restart the node with that --archive-key.",
+        )
+    })
 }
 
 /// Describes this cluster in the archive. Only the one whose data a restore would return does so.
