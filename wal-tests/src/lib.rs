@@ -39,6 +39,7 @@ pub mod recorder;
 pub mod replies;
 pub mod s3;
 pub mod scratch;
+pub mod seaweed;
 pub mod seed;
 #[cfg(target_os = "linux")]
 pub mod simulation;

@@ -203,6 +203,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly orms::",
     "nightly porcupine::",
     "process clients::rust_client_works",
+    "process recovery::buckets::s3_",
 ];
 
 /// Shards that run the same tests, each with new seeds.
@@ -377,7 +378,11 @@ const GROUPS: &[Group] = &[
         name: "object-stores",
         parts: 1,
         minutes: 10,
-        tests: &["nightly archive_faults::", "nightly clouds::"],
+        tests: &[
+            "nightly archive_faults::",
+            "nightly clouds::",
+            "process recovery::buckets::s3_",
+        ],
         sizes: "WAL_FAULTS=1000",
     },
     Group {

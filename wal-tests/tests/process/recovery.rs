@@ -1,5 +1,7 @@
 //! Disaster recovery after operator mistakes, tested with real processes and the command line.
 
+#[cfg(target_os = "linux")]
+mod buckets;
 mod changes;
 mod clock;
 mod console;
