@@ -3,8 +3,8 @@
 use crate::address::{parse_host, split_database};
 use crate::cluster_flags::ClusterFlags;
 
-/// Without a URL, these act on the archive of whichever cluster they reach.
-const COMMANDS: [&str; 3] = ["archive", "restore", "verify"];
+/// These act on whichever cluster they reach, or on its archive.
+const COMMANDS: [&str; 4] = ["archive", "recover", "restore", "verify"];
 
 /// Adds the connection flags of this process's command line to the commands in `remedy`.
 pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {

@@ -134,6 +134,8 @@ pub(crate) struct NoConditionalPut;
 pub(crate) enum RelayFailure {
     #[error("the object is missing")]
     Missing,
+    #[error("the object is in cold storage")]
+    Cold,
     #[error("{0}")]
     Corrupt(String),
     #[error("{0}")]
@@ -152,14 +154,6 @@ impl Error {
     #[must_use]
     pub fn lacks_conditional_put(&self) -> bool {
         has_cause::<NoConditionalPut>(self)
-    }
-
-    /// The error of a request for an object or a prefix.
-    pub(crate) fn store(object: String, source: object_store::Error) -> Self {
-        if has_cause::<ColdObject>(&source) {
-            return Self::Cold(object);
-        }
-        Self::Store { object, source }
     }
 
     /// Whether the store has rejected a request because of a permission or, on Azure, a lock.
@@ -217,6 +211,8 @@ impl Error {
         match relayed.cloned() {
             Some(RelayFailure::Corrupt(what)) => Self::Corrupt { object, what },
             Some(RelayFailure::Key(what)) => Self::Key { object, what },
+            Some(RelayFailure::Cold) => Self::Cold(object),
+            _ if has_cause::<ColdObject>(&source) => Self::Cold(object),
             _ => Self::Store { object, source },
         }
     }

@@ -150,6 +150,25 @@ components:
             properties:
               timestamp: {type: string, format: date-time}
               position: {type: string, description: From the response to an earlier restore}
+    Recovery:
+      required: true
+      content:
+        application/json:
+          schema:
+            type: object
+            additionalProperties: false
+            properties:
+              lost: {description: The IDs of the lost nodes., type: array, items: {type: string}}
+              database: {description: By default all., type: [string, 'null']}
+              from:
+                description: A node's ID, `archive` or `survivor`, if no copy has all commits.
+                type: [string, 'null']
+              confirmed:
+                description: Two values from the plan. Without them, nothing is changed.
+                type: [object, 'null']
+                required: [digest, aside]
+                additionalProperties: false
+                properties: {digest: {type: string}, aside: {type: integer, minimum: 0}}
     Statements:
       required: true
       content: {application/json: {schema: {$ref: '#/components/schemas/Statements'}}}

@@ -464,25 +464,7 @@ paths:
       operationId: recover
       summary: Plan the recovery of the databases without a quorum, or perform that of one
       security: [basic: [databases, remove], {}]
-      requestBody:
-        required: true
-        content:
-          application/json:
-            schema:
-              type: object
-              additionalProperties: false
-              properties:
-                lost: {description: The IDs of the lost nodes., type: array, items: {type: string}}
-                database: {description: By default all., type: [string, 'null']}
-                from:
-                  description: A node's ID, `archive` or `survivor`, if no copy has all commits.
-                  type: [string, 'null']
-                confirmed:
-                  description: Two values from the plan. Without them, nothing is changed.
-                  type: [object, 'null']
-                  required: [digest, aside]
-                  additionalProperties: false
-                  properties: {digest: {type: string}, aside: {type: integer, minimum: 0}}
+      requestBody: {$ref: '#/components/requestBodies/Recovery'}
       responses:
         '200': {$ref: '#/components/responses/Object'}
         '4XX': {$ref: '#/components/responses/Rejected'}

@@ -133,6 +133,7 @@ impl RelayJob {
             }
             Err(Stop::Archive(error)) => Frame::Failed(match error {
                 Error::Missing(_) => Failure::Missing,
+                Error::Cold(_) => Failure::Cold,
                 Error::Corrupt { what, .. } => Failure::Corrupt(what),
                 Error::Key { what, .. } => Failure::Key(what),
                 _ => {

@@ -172,6 +172,7 @@ fn tenant_cannot_administer() {
             "/leader",
             "/promote",
             "/reap",
+            "/recover",
             "/scrub",
             "/snapshot",
         ] {

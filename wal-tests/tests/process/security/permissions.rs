@@ -15,7 +15,7 @@ const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD"];
 const CHALLENGE: Option<&str> = Some("Basic realm=\"rqlite\"");
 
 /// The permissions required for each path: rqlite's, plus those of Wallaby's own endpoints.
-const REQUIRED: [(&str, &[&str]); 50] = [
+const REQUIRED: [(&str, &[&str]); 51] = [
     ("/", &[]),
     ("/boot", &["load"]),
     ("/console", &["ui"]),
@@ -34,6 +34,7 @@ const REQUIRED: [(&str, &[&str]); 50] = [
     ("/finalize", &["remove"]),
     ("/health", &[]),
     ("/init", &["join", "load"]),
+    ("/recover", &["databases", "remove"]),
     ("/leader", &["leader-ops"]),
     ("/licenses", &["status"]),
     ("/metrics", &["status"]),
