@@ -55,6 +55,10 @@ impl Commit {
         self.term
     }
 
+    fn has_later_leader_than(self, other: Self) -> bool {
+        self.group == other.group && (self.term, self.leader) > (other.term, other.leader)
+    }
+
     /// The database hash after the commit.
     #[must_use]
     pub const fn hash(self) -> DatabaseHash {
@@ -162,9 +166,7 @@ impl History {
     fn contains(&self, other: &Self) -> Option<bool> {
         let (own, theirs) = (self.end.commit, other.end.commit);
         // Every leader has all acknowledged commits, so a tail that a later one lacks is void.
-        let has_later_leader =
-            own.group == theirs.group && (own.term, own.leader) > (theirs.term, theirs.leader);
-        if has_later_leader && self.has(other.decided) == Some(true) {
+        if own.has_later_leader_than(theirs) && self.has(other.decided) == Some(true) {
             return Some(true);
         }
         self.has(other.end)
@@ -180,7 +182,7 @@ impl History {
         let (end, commit) = (self.end.commit, sought.commit);
         if end.group != commit.group {
             return None;
-        } else if commit.index > end.index {
+        } else if commit.index > end.index || commit.has_later_leader_than(end) {
             return self.end.is_exact.then_some(false);
         } else if !sought.is_exact {
             return wallaby_mutants::is(Bug::FileRankedByIndex).then_some(true);
