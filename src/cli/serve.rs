@@ -188,7 +188,8 @@ fn restart() -> std::io::Error {
     log_output::flush();
     // The link also leads to a program whose file an upgrade has replaced, but changes its name.
     let program = std::env::current_exe().ok().filter(|file| file.exists());
-    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    let mut command =
+        Command::new(program.unwrap_or_else(|| wallaby_platform::processes::OWN_PROGRAM.into()));
     let mut arguments = std::env::args_os();
     command.arg0(arguments.next().unwrap_or_default());
     command.args(arguments).exec()

@@ -37,7 +37,10 @@ pub fn data_files(data: &[u8]) -> Verdict {
         "identity" => {
             let read = decoders::identity(&dir);
             if read.is_ok() {
-                assert_eq!(fs::read(&path).expect("the file was rewritten"), content);
+                // An accepted file is rewritten with the current version, and so another checksum.
+                let rewritten = fs::read(&path).expect("the file was rewritten");
+                let fields = |file: &[u8]| file[12..file.len() - 4].to_vec();
+                assert_eq!(fields(&rewritten), fields(&content));
             }
             Verdict::accepted(read.is_ok())
         }

@@ -207,6 +207,8 @@ fn peer_message(name: &str) -> Vec<u8> {
         "events request" => [vec![1, 1, 9, 3, 1, 7], string("DROP")].concat(),
         "events response" => [vec![0, 1, 9, 0, 0], string("leader")].concat(),
         "samples response" => [vec![0, 1], string("{}")].concat(),
+        "init request" => vec![0; 5],
+        "init response" => vec![0, 0, 3],
         "hasusers response" => vec![0, 1],
         "logend response" => vec![0, 1, 2, 9, 4],
         "hascommit request" => vec![2, 9, 4, 7, 8, 1, 6, 2, 9, 5, 3, 9, 1, 0],

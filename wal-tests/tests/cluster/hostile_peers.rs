@@ -26,6 +26,7 @@ const APPEND: u8 = 5;
 const SNAPSHOT: u8 = 6;
 const GREETING: u8 = 0;
 const ADOPT: u8 = 11;
+const INIT: u8 = 28;
 /// The start of a response that is a `Rejection`, by variant.
 const UNKNOWN_KIND: &[u8] = &[1, 0];
 const MALFORMED: &[u8] = &[1, 1];
@@ -354,7 +355,7 @@ fn malformed_entry_is_not_appended() {
 }
 
 #[test]
-fn peer_without_cluster_can_only_greet_and_adopt() {
+fn peer_without_cluster_can_only_greet_and_start_one() {
     simulated(|| {
         let (mut cluster, leader, last) = start();
         let outsider = Attacker::with(&cluster, UNKNOWN_ID, |it| it.cluster = None);
@@ -369,7 +370,7 @@ fn peer_without_cluster_can_only_greet_and_adopt() {
             }
             kinds += 1;
             let expected = match kind {
-                GREETING | ADOPT => MALFORMED,
+                GREETING | ADOPT | INIT => MALFORMED,
                 _ => NO_CLUSTER,
             };
             assert!(reply.starts_with(expected), "kind {kind}: {reply:?}");

@@ -562,7 +562,9 @@ mod tests {
             list.iter().flat_map(DatabaseProblem::databases).count(),
             1000
         );
-        assert_eq!((list.len(), &*list[1].database), (CAUSES_MAX, "999"));
+        let critical = list.last().unwrap();
+        assert_eq!(Vec::from_iter(critical.databases()), ["998", "999"]);
+        assert_eq!(list.len(), CAUSES_MAX + 1);
     }
 
     #[test]

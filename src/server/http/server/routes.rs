@@ -304,7 +304,8 @@ pub const ROUTES: [Route; 51] = [
     prefix("/remove", &["DELETE"], &[Permission::Remove], Endpoint::Remove),
     exact("/promote", &["POST"], &[Permission::Join], Endpoint::Promote),
     exact("/init", &["POST"], &[Permission::Join, Permission::Load], Endpoint::Init).json(),
-    exact("/recover", &["POST"], &[Permission::Databases, Permission::Remove], Endpoint::Recover).json(),
+    exact("/recover", &["POST"], &[Permission::Databases, Permission::Remove], Endpoint::Recover)
+        .json(),
     exact("/finalize", &["POST"], &[Permission::Remove], Endpoint::Finalize),
     prefix("/statements", &["GET", "DELETE"], &[], Endpoint::ActiveRequests).json(),
     exact("/statistics", &["GET", "DELETE"], &[Permission::Statements], Endpoint::Statistics)
