@@ -40,7 +40,7 @@ enum Class {
 const LITERAL_CHARS_MIN: usize = 8;
 
 /// The longest message lists all endpoints.
-const TEXT_CHARS_MAX: usize = 500;
+const TEXT_CHARS_MAX: usize = 600;
 
 impl Pattern {
     /// Parses a pattern.
