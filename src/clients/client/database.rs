@@ -90,12 +90,6 @@ enum Action {
         #[command(flatten)]
         options: Box<RestoreOptions>,
     },
-    /// Names the command that has replaced this one.
-    #[command(hide = true)]
-    Recover {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        arguments: Vec<String>,
-    },
 }
 
 /// Performs the action, and prints its outcome.
@@ -137,7 +131,6 @@ pub fn run(flags: &DatabaseFlags) -> Result<(), ClientError> {
         Action::Restore { name, options } => {
             return restore::run_for_database(&flags.cluster, name, options);
         }
-        Action::Recover { .. } => return Err(ClientError::RecoverMoved),
     };
     report(summary, &json);
     Ok(())

@@ -109,9 +109,6 @@ pub enum ClientError {
          --host, or give the archive's URL"
     )]
     NoRelay(String),
-    /// `database recover` was called.
-    #[error("`wallaby recover` has replaced this command; it shows its plan before it acts")]
-    RecoverMoved,
     /// Some members do not respond, and the operator has not named them as lost.
     #[error(
         "node {} does not respond. Start it if you can. If it is lost for good, make sure that it \

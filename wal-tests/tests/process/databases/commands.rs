@@ -174,11 +174,6 @@ fn shell_keeps_its_database_and_status_leads_to_recovery() {
     cluster.wait("the problem", |_| {
         cli.attempt("status", 1, "Databases (1): acme")
     });
-    cli.expect(
-        "database recover acme -yes",
-        1,
-        "`wallaby recover` has replaced",
-    );
     cli.expect("recover -lost node1 acme", 1, "are lost");
     let recover = "recover -lost node1 -yes -json acme";
     cluster.wait("the recovery", |_| {
