@@ -67,8 +67,11 @@ impl Mount {
                 rebind.extend(is_common.then_some(word));
             }
             rebind.extend(words.take_while(|word| *word != "--"));
-            let output = process::run(&rebind);
-            assert!(output.status.success(), "{output:?}");
+            // The second call confirms a database that is empty.
+            for _ in 0..2 {
+                let output = process::run(&rebind);
+                assert!(output.status.success(), "{output:?}");
+            }
         }
         mount
     }

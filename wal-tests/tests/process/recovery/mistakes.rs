@@ -294,7 +294,9 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 
     start(&mut cluster);
     let select = remedy(&mut cluster, "If this cluster has the right data");
     cluster.wait_problem(0, "archive_timeline", &["wallaby token rotate"]);
-    ([cluster, clone], select.replace('\'', ""))
+    // With the URL in place of the host, the command also works while the cluster is down.
+    let (select, _) = select.split_once(" --host").unwrap();
+    ([cluster, clone], format!("{select} {}", archive.url))
 }
 
 #[test]

@@ -357,7 +357,8 @@ fn timeline_reserved_by_another_cluster_is_left_alone() {
     let archive = Archive::new();
     archive.extend(&mut archive.start(1, &[]), 1);
     let late = withhold_uploads(&archive, 1);
-    let mut other = ProcessCluster::start(1, &Formation::Join, &["-archive", &archive.url]);
+    let mut other = ProcessCluster::prepare(1, &Formation::Join, &["-archive", &archive.url]);
+    other.start_then_add_archive();
     insert(&mut other, 100);
     archive.wait_rows(&mut other, &[], &[100]);
     deliver(late);
