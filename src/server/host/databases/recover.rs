@@ -277,7 +277,9 @@ impl Attempt<'_> {
             // The plans of the other databases report an archive that cannot be read.
             let archived = timeout(ARCHIVE_TIMEOUT, operations.list()).await;
             for uuid in archived.into_iter().flatten().flatten() {
+                // No purge reaches the archive that the cluster was copied from.
                 if !records.contains_key(&uuid)
+                    && !matches!(operations.examine(Some(uuid), Vec::new()).await, Ok(None))
                     && let Some(name) = operations.label(uuid).await?
                 {
                     records.insert(uuid, DatabaseRecord::new(uuid, name, Source::Undecided));
