@@ -151,6 +151,7 @@ pub(crate) fn samples() -> Vec<Sample> {
 /// An encoded message for an entry of `MESSAGES`. bincode writes a small integer as one byte, and
 /// prefixes strings and lists with their length. The response to a call starts with 0, or with 1
 /// if it is a rejection.
+#[expect(clippy::too_many_lines, reason = "one arm for each message")]
 fn peer_message(name: &str) -> Vec<u8> {
     let member = || [string("n"), string("a:1"), string("a:2"), vec![0]].concat();
     let append_frame = [vec![75], vec![0; 74]].concat();
@@ -244,6 +245,7 @@ fn host_message(name: &str) -> &'static str {
             "has_disk_problem":false,"leaders":1,"broken":[],"draining":[],"problems":[],
             "archive":{"origin":"o","keys":[1]}},"is_archived":true,"unreachable":[2],
             "election_timeout":{"secs":1,"nanos":0},"has_current_inventory":true,"occupants":[7],
+            "capacity":"Sufficient","loads":{},"downloads":[],"may_start_empty":false,"settings":{},
             "replicas":{"7":{"raft_id":9,"voters":[{"9":"n"}],"applied_index":4,"archived_index":3,
             "due":{"applied":4,"commit":3},"is_provisional":false,"is_open":true,"is_leader":true,
             "is_leaderless":false,"is_pinned":false}}}}"#
