@@ -232,8 +232,17 @@ impl Refounder {
 
     async fn wait_set_aside(&self, name: &str, addr: &str) -> Result<()> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
+        let mut failures = 0;
         while Instant::now() < deadline {
-            match ask(&self.nodes, addr).await? {
+            let reply = ask(&self.nodes, addr).await;
+            failures += u32::from(reply.is_err());
+            // A node responds with an error while it shuts down.
+            let reply = if failures > FAILURES_MAX {
+                reply?
+            } else {
+                reply.unwrap_or(None)
+            };
+            match reply {
                 // It has restarted already, so another operator has made it a founder too.
                 Some(node) if node.is_recovering && node.awaits_rebuild => {
                     return Err(super::in_progress(name));
@@ -335,4 +344,6 @@ const ARCHIVE_CHANGED: &str = "the archive has changed since the plan, so a node
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node copies its old database while it starts, so that it need not fetch the same pages again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60 * 60);
+/// The polls during the longest shutdown.
+const FAILURES_MAX: u32 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
