@@ -54,7 +54,7 @@ pub(super) fn print(
     sections.push(format!(
         "Keep {dir} secret, and keep a copy of it away from the nodes. {}",
         if record.archive.is_some() {
-            "Without its archive.key,\nnobody can restore the archive. The nodes also need the \
+            "Without its archive.key,\nthe archive cannot be restored. The nodes also need the \
              object store's credentials."
         } else {
             "The cluster has no backup;\nto get one, run this command again with --archive URL."

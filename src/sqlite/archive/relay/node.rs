@@ -178,7 +178,7 @@ impl RelayJob {
         Ok(())
     }
 
-    /// Whoever can write to a shared directory could otherwise link to the node's own files.
+    /// A user who can write to a shared directory could otherwise link to the node's own files.
     fn check_links(&self) -> Result<(), Error> {
         let Backend::Directory(root) = &self.relay.store.client.backend else {
             return Ok(());
