@@ -8,6 +8,7 @@
 //! ]
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -69,7 +70,7 @@ pub fn read(data_dir: &Path) -> Result<Option<Recovery>, PeersFileError> {
     match read_members(&file) {
         Ok(members) => Ok(Some(Recovery {
             members,
-            joining: Vec::new(),
+            joining: BTreeMap::new(),
             file,
         })),
         Err(kind) => Err(PeersFileError { file, kind }),

@@ -6,6 +6,7 @@ mod fixture;
 mod retention;
 mod workload;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
@@ -234,7 +235,7 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
         }];
         options.database.recovery = Some(Recovery {
             members,
-            joining: Vec::new(),
+            joining: BTreeMap::new(),
             file,
         });
         cluster.start_node(behind);
@@ -268,7 +269,7 @@ fn position_lost_in_recovery_is_rejected() {
         }];
         options.database.recovery = Some(Recovery {
             members,
-            joining: Vec::new(),
+            joining: BTreeMap::new(),
             file,
         });
         cluster.start_node(survivor);

@@ -28,6 +28,9 @@
 //! `add_member`), and normal majorities apply. The cluster serves nothing until every listed voter
 //! is running, so a node that cannot be started must not be listed.
 //!
+//! A node that is listed alone applies its whole log first. Any member that copies its database
+//! then has every entry, so normal majorities apply from the start.
+//!
 //! Raft ids are never reused, and only a node without its log gets a new one. Each listed name must
 //! identify exactly one node in the local log. Any other node can join after the recovery.
 //!
@@ -45,12 +48,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 
 use openraft::EntryPayload;
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use xxhash_rust::xxh3::xxh3_128;
 
 use error::RecoveryError;
 use switch::Switch;
 use wallaby_raft_log::{Member, Membership, Role};
-use wallaby_runtime::config::bootstrap::Recovery;
+use wallaby_runtime::config::bootstrap::{Recovery, RecoveryMember};
 use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
@@ -91,7 +94,10 @@ pub async fn recover_from_peers_file(
     if !is_alone && rebuild::quarantine(&dir).is_some() {
         return Err(invalid(RecoveryError::LostLog));
     }
-    let from = options.clone();
+    let from = DatabaseConfig {
+        is_salvaged: is_alone,
+        ..options.clone()
+    };
     let recovered = blocking(move || recover_files(&from, cluster, identity, is_alone)).await;
     let (recovered, identity) = recovered.map_err(|error| {
         if is_log_lost(&error) {
@@ -147,16 +153,16 @@ async fn switch_members(
         resolve_members(recovery, &memberships, &identity, node, own.as_ref()).map_err(invalid)?;
     if memberships
         .last()
-        .is_some_and(|last| is_same(last, &members, recovery))
+        .is_some_and(|last| is_same(last, &members))
     {
         tracing::info!(file = %recovery.file.display(), "membership is already up to date");
         close(recovered).await?;
         return Ok(identity);
     }
-    let membership = unanimous(&members, recovery).map_err(invalid)?;
+    let membership = first_membership(&members, is_alone).map_err(invalid)?;
     let last = recovered.log.last();
     let before = switch::cluster_before(&options.data_dir, memberships.last(), last)?;
-    let to = derive_cluster_id(before.unwrap_or(cluster), &members, recovery);
+    let to = derive_cluster_id(before.unwrap_or(cluster), &members);
     tracing::warn!(
         from = %cluster,
         to = %to,
@@ -164,7 +170,7 @@ async fn switch_members(
         "recovering the cluster with the nodes in {}; all {} voters must be started with the \
          same file before the cluster serves requests",
         recovery.file.display(),
-        membership.voter_ids().count()
+        recovery.members.iter().filter(|it| it.voter).count()
     );
     let switch = Switch {
         from: before.unwrap_or(cluster),
@@ -239,31 +245,33 @@ fn resolve_members(
             find(known, &named.name)?
         };
         member.raft_addr.clone_from(&named.raft_addr);
-        member.role = if named.voter {
-            Role::Voter
-        } else {
-            Role::Replica
-        };
+        member.role = role_of(named);
         members.insert(id, member);
     }
-    for named in &recovery.joining {
+    for (id, named) in &recovery.joining {
         let member = Member {
             name: named.name.clone(),
             raft_addr: named.raft_addr.clone(),
+            // The node reports its real address to the first leader.
             http_addr: named.raft_addr.clone(),
-            role: Role::Replica,
+            role: role_of(named),
         };
-        // No node has this ID. The real one replaces it, as a wiped node does.
-        members.insert(xxh3_64(named.name.as_bytes()) | 1, member);
+        members.insert(*id, member);
     }
     Ok(members)
 }
 
-fn is_listed_voter(recovery: &Recovery, name: &str) -> bool {
-    recovery
-        .members
-        .iter()
-        .any(|member| member.voter && member.name == name)
+const fn role_of(named: &RecoveryMember) -> Role {
+    if named.voter {
+        Role::Voter
+    } else {
+        Role::Replica
+    }
+}
+
+fn voters_of(members: &BTreeMap<u64, Member>) -> BTreeSet<u64> {
+    let voters = members.iter().filter(|(_, it)| it.role == Role::Voter);
+    voters.map(|(id, _)| *id).collect()
 }
 
 /// Returns the Raft id and member for `name`, from the latest membership that contains it.
@@ -305,30 +313,23 @@ async fn memberships(recovered: &Recovered) -> Result<Vec<Membership>, Error> {
 }
 
 /// Returns whether `config` matches the peers file, whether or not it is still joint.
-fn is_same(config: &Membership, members: &BTreeMap<u64, Member>, recovery: &Recovery) -> bool {
-    let voters: BTreeSet<u64> = config.voter_ids().collect();
+fn is_same(config: &Membership, members: &BTreeMap<u64, Member>) -> bool {
     let addressed = |(id, member): (&u64, &Member)| (*id, member.raft_addr.clone());
-    let named =
-        |(id, member): (&u64, &Member)| is_listed_voter(recovery, &member.name).then_some(*id);
     config
         .nodes()
         .map(addressed)
         .eq(members.iter().map(addressed))
-        && members.iter().filter_map(named).eq(voters)
+        && BTreeSet::from_iter(config.voter_ids()) == voters_of(members)
 }
 
-/// Builds the joint configuration in which a quorum requires every voter.
-fn unanimous(
+/// If several members bring a log, this is the joint configuration that needs every voter.
+fn first_membership(
     members: &BTreeMap<u64, Member>,
-    recovery: &Recovery,
+    has_one_log: bool,
 ) -> Result<Membership, RecoveryError> {
-    let voters: BTreeSet<u64> = members
-        .iter()
-        .filter(|(_, member)| is_listed_voter(recovery, &member.name))
-        .map(|(id, _)| *id)
-        .collect();
+    let voters = voters_of(members);
     let mut sets: Vec<BTreeSet<u64>> = Vec::new();
-    if voters.len() > 1 {
+    if voters.len() > 1 && !has_one_log {
         sets.extend(voters.iter().map(|voter| BTreeSet::from([*voter])));
     }
     // The full set comes last, because a leader resolves a joint configuration to its last set.
@@ -337,17 +338,13 @@ fn unanimous(
 }
 
 /// Derives the id of the recovered cluster from the previous id and the new members.
-fn derive_cluster_id(
-    before: ClusterId,
-    members: &BTreeMap<u64, Member>,
-    recovery: &Recovery,
-) -> ClusterId {
+fn derive_cluster_id(before: ClusterId, members: &BTreeMap<u64, Member>) -> ClusterId {
     let mut named = b"cluster founded anew, 1".to_vec();
     named.extend_from_slice(&before.0.to_le_bytes());
     // HTTP addresses are excluded, because each node sets its own from its flags.
     for (id, member) in members {
         named.extend_from_slice(&id.to_le_bytes());
-        named.push(u8::from(is_listed_voter(recovery, &member.name)));
+        named.push(u8::from(member.role == Role::Voter));
         for text in [&member.name, &member.raft_addr] {
             named.extend_from_slice(&(text.len() as u64).to_le_bytes());
             named.extend_from_slice(text.as_bytes());

@@ -1,6 +1,7 @@
 //! Types for forming a cluster: peer discovery, `wallaby init`, and manual recovery after the loss
 //! of quorum.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::path::PathBuf;
@@ -86,9 +87,8 @@ pub struct ArchiveFacts {
 pub struct Recovery {
     /// All members, including this node.
     pub members: Vec<RecoveryMember>,
-    /// Nodes that will join without a log. Until then they count as unreachable members, so that
-    /// nothing is decided without their copies of the named databases.
-    pub joining: Vec<RecoveryMember>,
+    /// Further members by Raft ID, which have no log and will copy this node's database.
+    pub joining: BTreeMap<u64, RecoveryMember>,
     /// The file that was read. It gets the extension `info` when recovery is complete.
     pub file: PathBuf,
 }

@@ -37,7 +37,7 @@ use std::{fmt, fs};
 use crate::data_dir::identity::{Identity, random_u64};
 use crate::data_dir::member_list::MemberList;
 use crate::data_dir::{PLAN_FILE, text_file};
-use crate::recovery::is_log_lost;
+use crate::recovery::{is_log_lost, recover};
 use wallaby_pages::CheckpointRecord;
 use wallaby_raft_log::codec::decode_membership;
 use wallaby_raft_log::log::LogError;
@@ -130,7 +130,8 @@ pub fn begin(
     execute(node, options, plan)
 }
 
-/// Like [`begin`], for intact files that an operator has chosen not to keep.
+/// Like [`begin`], for intact files that an operator has chosen not to keep. The database file
+/// first receives the whole log, because it is used without that log if the chosen copy is lost.
 ///
 /// # Errors
 ///
@@ -141,6 +142,9 @@ pub fn set_aside(
     aside: Aside,
     peers: Vec<String>,
 ) -> Result<(), Error> {
+    if let Err(error) = apply_whole_log(options) {
+        tracing::warn!(%error, "the copy that is set aside may lack the end of its log");
+    }
     let (dir, mut aside) = (&options.data_dir, aside);
     while dir.join(aside.to_string()).join("log").exists() {
         aside.0 = aside.0.wrapping_add(1);
@@ -157,6 +161,19 @@ pub fn set_aside(
     );
     plan.save(dir)?;
     execute(node, options, plan)
+}
+
+fn apply_whole_log(options: &DatabaseConfig) -> Result<(), Error> {
+    let identity = Identity::load_or_create(&options.data_dir, None, "")?;
+    let options = DatabaseConfig {
+        is_salvaged: true,
+        ..options.clone()
+    };
+    if let Some(cluster) = identity.cluster {
+        let recovered = recover(&options, cluster, identity.raft_id, None)?;
+        recovered.log.close();
+    }
+    Ok(())
 }
 
 /// Has a node without a database join `successor` at its next start. Blocks.

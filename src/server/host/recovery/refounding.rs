@@ -5,16 +5,18 @@
 //! 1. If the archive is the source, the founder downloads it.
 //! 2. Every other survivor restarts, and sets its copy aside. It has a new Raft ID from then on,
 //!    and so has stopped voting.
-//! 3. When all have done so, the founder restarts, and recovers as if `peers.json` listed only
-//!    itself. The others are listed as members that have yet to join.
-//! 4. They find that their cluster was replaced, and join the new one by themselves.
+//! 3. When all have done so, the founder restarts, and forms a cluster whose members are itself
+//!    and the others, under their new Raft IDs.
+//! 4. They find that their cluster was replaced, move to the new one, and elect the founder.
 //!
 //! An interruption before step 3 leaves a cluster that still needs a recovery, and that still has
-//! every copy. After step 3, the recovery completes without the operator.
+//! every copy. After step 3, the recovery completes without the operator. The founder needs a
+//! majority like any other voter, so it does no harm if it is given up for lost and then returns.
 //!
 //! A node acts only at its start, before it runs Raft. The file `recovery.json` carries an
 //! [`Order`] across the restart, and `recovery.archive` has the download.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,8 +64,8 @@ struct Order {
     aside: rebuild::Aside,
     /// The Raft addresses of the other survivors, by name.
     others: Vec<(String, String)>,
-    /// The name of this node, if it is the founder.
-    founder: Option<String>,
+    /// If this node is the founder, its name and the other survivors after their restart.
+    founder: Option<(String, Vec<Presence>)>,
 }
 
 impl Refounder {
@@ -173,17 +175,13 @@ impl Refounder {
             }
         });
         Result::<()>::from_iter(join_all(ordered).await)?;
-        try_join_all(
-            own.others
-                .iter()
-                .map(|it| self.wait_set_aside(&it.0, &it.1)),
-        )
-        .await?;
+        let others = own.others.iter();
+        let others = try_join_all(others.map(|it| self.wait_set_aside(&it.0, &it.1))).await?;
         let order = Order {
             last_index: self.check_unchanged(own.end).await?,
             aside: own.aside,
             others: own.others,
-            founder: Some(self.nodes.own().clone()),
+            founder: Some((self.nodes.own().clone(), others)),
         };
         self.restart_with(&order).await
     }
@@ -230,7 +228,7 @@ impl Refounder {
         adopted.map_err(DatabaseError::unavailable)
     }
 
-    async fn wait_set_aside(&self, name: &str, addr: &str) -> Result<()> {
+    async fn wait_set_aside(&self, name: &str, addr: &str) -> Result<Presence> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let mut failures = 0;
         while Instant::now() < deadline {
@@ -248,7 +246,7 @@ impl Refounder {
                     return Err(super::in_progress(name));
                 }
                 Some(node) if node.is_recovering => {}
-                Some(node) if node.awaits_rebuild && node.log_index.is_none() => return Ok(()),
+                Some(node) if node.awaits_rebuild && node.log_index.is_none() => return Ok(node),
                 Some(_) => return Err(super::changed(name)),
                 None => {}
             }
@@ -296,21 +294,24 @@ pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
         let peers = order.others.iter().map(|(_, addr)| addr.clone()).collect();
         rebuild::set_aside(node, &mut options, order.aside, peers)?;
     }
-    let Some(name) = order.founder else {
+    let Some((name, others)) = order.founder else {
         return cancel(&dir);
     };
     if has_download {
         rebuild::take_back(&dir, &dir.join(STAGED))?;
     }
-    let member = |(name, raft_addr), voter| RecoveryMember {
+    let member = |name, raft_addr, voter| RecoveryMember {
         name,
         raft_addr,
         voter,
     };
-    let own = member((name, node.advertised_raft_addr().to_owned()), true);
+    let joining = others.into_iter().map(|it| {
+        let is_voter = !it.is_read_replica;
+        (it.raft_id, member(it.name, it.raft_addr, is_voter))
+    });
     config.database.recovery = Some(Recovery {
-        members: vec![own],
-        joining: Vec::from_iter(order.others.into_iter().map(|it| member(it, false))),
+        members: vec![member(name, node.advertised_raft_addr().to_owned(), true)],
+        joining: BTreeMap::from_iter(joining),
         file,
     });
     Ok(())

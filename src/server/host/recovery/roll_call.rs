@@ -76,7 +76,7 @@ impl RollCall {
 
     /// Whether the default database has a majority of voters that have the same history.
     pub(crate) fn has_quorum(&self) -> bool {
-        let intact = self.survivors.values().filter(|node| is_intact(node));
+        let intact = self.survivors.values().filter(|node| !node.has_diverged);
         let intact = BTreeSet::from_iter(intact.map(|node| node.raft_id));
         let has_majority = |set: &BTreeSet<u64>| set.intersection(&intact).count() * 2 > set.len();
         !self.voter_sets.is_empty() && self.voter_sets.iter().all(has_majority)
@@ -99,10 +99,6 @@ impl RollCall {
         let joining = self.survivors.values().filter(|node| !has_joined(node));
         joining.map(|node| node.name.clone()).collect()
     }
-}
-
-fn is_intact(node: &Presence) -> bool {
-    node.log_index.is_some() && !node.has_diverged
 }
 
 /// Returns `None` if the node at `addr` is silent, and an error if it responds but cannot take

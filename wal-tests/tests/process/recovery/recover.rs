@@ -1,10 +1,11 @@
 //! `wallaby recover`: one command for a lost majority, lost logs and old volumes.
 
 use std::fs;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{at, create, token, wait_settled};
 use wal_tests::process::{binary, run};
@@ -13,12 +14,47 @@ use wal_tests::seed::{Random, seed};
 use super::databases::{expect_rows, expect_rows_at, insert};
 use super::fixture::{self, Archive, assert_contains, printed};
 use super::mistakes::{command, lose_logs, remedy, status_with};
+use crate::rebuild::make_leader;
 
 const BOTH: [&str; 2] = ["default", "acme"];
 
 pub(super) fn recover(cluster: &ProcessCluster, arguments: &[&str]) -> Result<String, String> {
     let command = ["recover", "-wait-seconds=60", "-host", cluster.address(0)];
     printed(&run(&[&command, arguments].concat()))
+}
+
+fn spawn_recover(address: &str, arguments: &[&str]) -> Child {
+    let mut call = Command::new(binary());
+    call.args(["recover", "-host", address]).args(arguments);
+    call.stdout(Stdio::null()).spawn().unwrap()
+}
+
+/// Kills the command as soon as a node has logged `text` more than `before` times.
+fn interrupt(cluster: &ProcessCluster, mut call: Child, node: usize, text: &str, before: usize) {
+    while cluster.log_text(node).matches(text).count() <= before
+        && call.try_wait().unwrap().is_none()
+    {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    call.kill().unwrap();
+    call.wait().unwrap();
+}
+
+/// The copies of the default database in the plan for these lost nodes.
+fn planned_copies(cluster: &mut ProcessCluster, node: usize, lost: &str) -> Value {
+    cluster.wait("a plan", |it| {
+        let output = run(&["recover", "-json", lost, "-host", it.address(node)]);
+        let plan = String::from_utf8_lossy(&output.stdout);
+        let plan: Value = serde_json::from_str(plan.lines().next().unwrap_or_default())
+            .map_err(|_| format!("{output:?}"))?;
+        let copies = &plan["plan"]["databases"][0]["copies"];
+        (copies.is_array().then(|| copies.clone())).ok_or_else(|| plan.to_string())
+    })
+}
+
+fn try_insert(cluster: &ProcessCluster, node: usize, row: i64) -> Outcome {
+    let sql = format!("INSERT INTO t VALUES({row})");
+    Client::new(Duration::from_secs(2)).execute_sql(cluster.address(node), &sql)
 }
 
 /// Waits until the status names `command` as a remedy, and runs that.
@@ -195,20 +231,13 @@ fn interrupted_recovery_can_be_repeated() {
     );
     let arguments = ["-yes", "-lost=node3,node4,node5"];
     for (node, text) in steps {
-        let count = |it: &ProcessCluster| it.log_text(node).matches(text).count();
-        let before = if node == 1 && text.contains("catalog") {
-            count(&cluster)
+        let before = if text.contains("catalog") {
+            cluster.log_text(node).matches(text).count()
         } else {
             0
         };
-        let mut call = Command::new(binary());
-        call.args(["recover", "-host", cluster.address(random.below(2))]);
-        let mut call = call.args(arguments).stdout(Stdio::null()).spawn().unwrap();
-        while count(&cluster) <= before && call.try_wait().unwrap().is_none() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        call.kill().unwrap();
-        call.wait().unwrap();
+        let call = spawn_recover(cluster.address(random.below(2)), &arguments);
+        interrupt(&cluster, call, node, text, before);
         let victim = random.pick(&[node, node, 1 - node]);
         cluster.kill(victim);
         cluster.start_node(victim);
@@ -228,4 +257,51 @@ fn interrupted_recovery_can_be_repeated() {
     }
     insert(&mut cluster, "acme", 3);
     replace(&mut cluster, &[2, 3, 4]);
+}
+
+/// The founder dies when it has formed the new cluster, and returns after a second recovery.
+#[test]
+fn survivor_can_replace_the_founder() {
+    let mut cluster = ProcessCluster::start(5, &Formation::Init, &[]);
+    fixture::insert(&mut cluster, 1);
+    make_leader(&mut cluster, 0);
+    let acknowledged = try_insert(&cluster, 0, 2).expect_success().raft_index;
+    (2..5).for_each(|node| cluster.kill(node));
+    // To the second node, this looks like an entry that the lost nodes have acknowledged.
+    drop(try_insert(&cluster, 0, 3));
+    let lost = "-lost=node3,node4,node5";
+    let last = planned_copies(&mut cluster, 0, lost)[1]["index"].as_u64();
+
+    let call = spawn_recover(cluster.address(0), &["-yes", lost]);
+    interrupt(&cluster, call, 0, "an operator is recovering", 0);
+    cluster.kill(1);
+    cluster.wait_log(0, "recovering the cluster with");
+    cluster.kill(0);
+    cluster.start_node(1);
+    let lost = "-lost=node1,node3,node4,node5";
+    assert_eq!(
+        planned_copies(&mut cluster, 1, lost)[0]["index"].as_u64(),
+        last
+    );
+    printed(&run(&[
+        "recover",
+        "-yes",
+        lost,
+        "-host",
+        cluster.address(1),
+    ]))
+    .unwrap();
+
+    cluster.start_node(0);
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(4) && !cluster.has_ended(0) {
+        assert!(!matches!(try_insert(&cluster, 0, 4), Outcome::Completed(_)));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    if cluster.has_ended(0) {
+        cluster.wait_end(0);
+    }
+    let rows = &[1, 2, 3][..if last > acknowledged { 3 } else { 2 }];
+    let address = cluster.address(1).to_owned();
+    expect_rows_at(&mut cluster, &address, rows);
 }
