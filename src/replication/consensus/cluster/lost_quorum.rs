@@ -15,7 +15,7 @@ use crate::members::progress::{MembersProgress, ProgressRequest};
 use crate::peers::wire::Greeting;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::health::Health;
-use wallaby_runtime::health::checks::{Check, Problem};
+use wallaby_runtime::health::checks::{self, Check, Problem};
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_runtime::tasks::timers::Timer;
@@ -149,12 +149,7 @@ pub fn recover_command(consensus: &Consensus, progress: &MembersProgress) -> Str
         let peer = progress.health(member.raft_id);
         peer.is_unreachable && !peer.is_wiped
     });
-    let mut names = Vec::from_iter(silent.into_iter().map(|member| member.name));
-    names.sort_unstable();
-    if names.is_empty() {
-        return "`wallaby recover`".to_owned();
-    }
-    format!("`wallaby recover --lost {}`", names.join(","))
+    checks::recover_command(&Vec::from_iter(silent.iter().map(|it| it.name.as_str())))
 }
 
 /// Copies the `Check::Leader` problem from the health report of `peer`. Does so only if this node

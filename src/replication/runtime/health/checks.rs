@@ -312,3 +312,14 @@ impl Problem {
         }
     }
 }
+
+/// The command, in backticks for a remedy, that recovers the cluster without the `lost` nodes.
+#[must_use]
+pub fn recover_command(lost: &[&str]) -> String {
+    if lost.is_empty() {
+        return "`wallaby recover`".to_owned();
+    }
+    let mut lost = lost.to_vec();
+    lost.sort_unstable();
+    format!("`wallaby recover --lost {}`", lost.join(","))
+}

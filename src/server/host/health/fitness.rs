@@ -141,6 +141,13 @@ impl<'a> Survey<'a> {
         Vec::from_iter(holders.take(HOLDERS_MAX)).join(", ")
     }
 
+    /// The members that have not responded.
+    pub(super) fn silent(&self) -> Vec<&'a str> {
+        let members = self.nodes.0.keys();
+        let silent = members.filter(|name| !self.evidence.contains_key(*name));
+        silent.map(String::as_str).collect()
+    }
+
     pub(super) const fn cuts(&self) -> &BTreeSet<[&'a str; 2]> {
         &self.cuts
     }

@@ -12,7 +12,7 @@ use crate::peers::evidence::RECENT;
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseRecord, DatabaseState};
 use wallaby_mutants::Bug;
-use wallaby_runtime::health::checks::{Check, Effect, Problem};
+use wallaby_runtime::health::checks::{Check, Effect, Problem, recover_command};
 use wallaby_runtime::health::promises::{Capacity, Judgement, Promise, Verdict};
 use wallaby_runtime::health::report::{ClusterHealth, PendingCheck};
 use wallaby_transport::GroupId;
@@ -316,8 +316,11 @@ impl<'a> Judge<'a> {
             Some((_, Fitness::CrowdedOut)) => return self.explain_replicas(name, replicas),
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
-                "Start their nodes, or solve the other problems of those. Only if their data or \
-                 their logs are lost for good, run `wallaby recover`.",
+                format!(
+                    "Start their nodes, or solve the other problems of those. Only if their data \
+                     or their logs are lost for good, run {}.",
+                    recover_command(&self.survey.silent())
+                ),
             ),
         };
         let node = worst.map_or(self.own, |(node, _)| node);
