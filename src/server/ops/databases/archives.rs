@@ -230,8 +230,8 @@ impl Archives {
         let id = uuid.to_string();
         let tree = TimelineTree::load(&root.database(&id));
         match tree.and_then(|tree| tree.choose(None)?.probe_newest()) {
-            // A new snapshot would not help, and other checks report these.
-            Err(Error::Ambiguous(_) | Error::Key { .. }) => Ok(()),
+            // A new snapshot would not help, and another check reports this.
+            Err(Error::Key { .. }) => Ok(()),
             Err(error) if !matches!(error, Error::Store { .. }) => {
                 Mark::Review(0, Some(id)).create(root)?;
                 Err(error)

@@ -356,6 +356,33 @@ fn expired_snapshots_of_idle_databases_are_replaced() {
     for name in ["default", "acme"] {
         expect_rows(&mut cluster, name, &[1]);
     }
+
+    // Without its record, the timeline of the restored database seems to rival the first one.
+    insert(&mut cluster, "acme", 2);
+    archive.run(&["archive", "acknowledge"]).unwrap();
+    archive.run(&["verify"]).unwrap();
+    let acme = databases::record(cluster.address(0), "acme");
+    wait_healthy(&mut cluster);
+    cluster.wait("the reviews to end", |_| {
+        let marks = fs::read_dir(archive.path("archive/timelines")).unwrap();
+        let names = Vec::from_iter(marks.map(|it| it.unwrap().file_name()));
+        let has_mark = names
+            .iter()
+            .any(|it| it.to_string_lossy().ends_with(".mark"));
+        (!has_mark).then_some(()).ok_or(format!("{names:?}"))
+    });
+    wait_asleep(&mut cluster, &acme);
+    cluster.stop(0);
+    let objects = archive.objects(&format!("databases/{}", acme["DbId"].as_str().unwrap()));
+    let is_record = |path: &&std::path::PathBuf| path.extension().unwrap() == "history";
+    fs::write(objects.iter().rfind(is_record).unwrap(), "lost").unwrap();
+    archive.restore(&["-database=acme"]).unwrap_err();
+    start(&mut cluster);
+    cluster.wait("the promise to break", |cluster| {
+        let output = fixture::status(cluster).err().unwrap_or_default();
+        let is_reported = output.contains("Recoverable: no") && output.contains("--timeline");
+        is_reported.then_some(()).ok_or(output)
+    });
 }
 
 /// Google's client signs its tokens itself, so each request shows the account that it has used.
