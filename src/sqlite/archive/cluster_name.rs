@@ -64,11 +64,12 @@ impl ClusterName {
         let path = store.shared_path(FILE);
         let bytes = match store.get_at(&path) {
             Err(Error::Missing(_)) => return Ok(None),
+            Err(Error::Cold(_)) => bytes::Bytes::new(),
             bytes => bytes?,
         };
         let name = String::from_utf8_lossy(&bytes).trim_end().parse();
         name.map(Some).map_err(|_| {
-            let what = "invalid cluster name; set it with `wallaby archive rename`";
+            let what = "the cluster name is invalid or in cold storage; set it with `wallaby archive rename`";
             Error::corrupt(&store.display(&path), &what)
         })
     }

@@ -17,14 +17,19 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// The origin of an archive, if it has a readable one.
+    /// The origin of an archive, if it has a valid one.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Store`] if the request fails.
     pub fn of(store: &Store) -> Result<Option<Self>, Error> {
         match store.get_at(&store.shared_path(FILE)) {
-            Err(Error::Cold(_) | Error::Missing(_)) => Ok(None),
+            Err(Error::Missing(_)) => Ok(None),
+            // These are the answers that make a restore ask the operator.
+            Err(Error::Cold(_)) => Ok(Some(Self {
+                location: String::new(),
+                requires_login: true,
+            })),
             bytes => Ok(serde_json::from_slice(&bytes?).ok()),
         }
     }
