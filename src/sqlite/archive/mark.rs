@@ -74,9 +74,12 @@ impl Mark {
         if !self.exists(store)? {
             return Ok(false);
         }
+        Self::remove_at(store, &path).map(|()| true)
+    }
+
+    pub(crate) fn remove_at(store: &Store, path: &Path) -> Result<(), Error> {
         let removed = store.remove_at(vec![path.clone()]);
-        removed.or_else(|_| store.replace_at(&path, b"cleared\n".to_vec()))?;
-        Ok(true)
+        removed.or_else(|_| store.replace_at(path, b"cleared\n".to_vec()))
     }
 
     /// The name of the mark's object.

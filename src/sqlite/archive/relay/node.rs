@@ -16,6 +16,7 @@ use crate::address::Backend;
 use crate::cluster_name::ClusterName;
 use crate::encryption::decrypt;
 use crate::error::Error;
+use crate::mark::Mark;
 use crate::store::{Download, Store};
 use crate::timeline::Record;
 
@@ -173,6 +174,9 @@ impl RelayJob {
                 }
             }
             RelayOperation::Put => store.replace_at(path, Vec::new())?,
+            RelayOperation::Delete if path.filename().and_then(Mark::parse).is_some() => {
+                Mark::remove_at(store, path)?;
+            }
             RelayOperation::Delete => store.remove_at(vec![path.clone()])?,
         }
         Ok(())
