@@ -1,5 +1,7 @@
 //! Flags and output shared by the commands that read an archive.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -120,7 +122,12 @@ pub(crate) fn load_timelines(store: &Store) -> Result<TimelineTree, ClientError>
 
 /// Creates a temporary directory, by default in the system's or else in the current one.
 pub(crate) fn scratch_dir(parent: Option<&Path>) -> Result<TempDir, ClientError> {
-    let create = |parent: &Path| TempDir::with_prefix_in("wallaby-restore-", parent);
+    let create = |parent: &Path| {
+        let mut builder = tempfile::Builder::new();
+        // It will hold rows that the archive may have encrypted.
+        builder.permissions(Permissions::from_mode(0o700));
+        builder.prefix("wallaby-restore-").tempdir_in(parent)
+    };
     let created = match parent {
         Some(parent) => create(parent),
         None => create(&std::env::temp_dir()).or_else(|_| create(Path::new("."))),
