@@ -43,13 +43,11 @@ pub struct ArchiveFlags {
 }
 
 impl ArchiveFlags {
-    fn database(&self) -> Option<&str> {
-        self.cluster.database.as_deref()
-    }
-
-    fn store(&self) -> Result<Store, ClientError> {
-        let url = self.subject.as_deref();
-        self.source.store(url, &self.cluster, self.database())
+    /// The archive, and the database that the flags name in it.
+    fn open(&self) -> Result<(Store, Option<String>), ClientError> {
+        let (url, database) = (self.subject.as_deref(), self.cluster.database_name()?);
+        let store = self.source.store(url, &self.cluster, database.as_deref())?;
+        Ok((store, database))
     }
 }
 
@@ -120,11 +118,11 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
 /// names the group of each database, whose timeline is selected too.
 fn select(flags: &ArchiveFlags) -> Result<(), ClientError> {
     let id = flags.source.id().ok_or(UsageError::MissingTimeline)?;
-    let (store, database) = (flags.store()?, flags.database());
+    let (store, database) = flags.open()?;
     let timelines = load_timelines(&store)?;
     let selected = timelines.choose(Some(id))?;
     let catalog = selected.head.and_then(|head| head.state?.settings.catalog);
-    let catalog = catalog.filter(|_| database.is_none_or(str::is_empty));
+    let catalog = catalog.filter(|_| database.as_deref().is_none_or(str::is_empty));
     let mark = Mark::Selected(wallaby_archive::timestamp::now().0);
     if catalog.is_some() {
         mark.create(&store)?;
@@ -235,12 +233,12 @@ fn select_group(store: &Store, group: Option<u128>) -> Result<(), wallaby_archiv
 }
 
 fn acknowledge_all(flags: &ArchiveFlags) -> Result<(), ClientError> {
-    let (store, database) = (flags.store()?, flags.database());
+    let (store, database) = flags.open()?;
     let mut outcomes = Outcomes::begin(|output, progress| {
         progress("checking the recovery window");
         acknowledge(&store, flags.source.id(), output)
     });
-    if flags.source.covers_all(&store, database) {
+    if flags.source.covers_all(&store, database.as_deref()) {
         outcomes.cover_named(&store, None, |outcomes, all| {
             outcomes.run(&all, |named, output| {
                 acknowledge(&named.store, None, output)
@@ -309,7 +307,7 @@ fn request_review(store: &Store) -> Result<(), wallaby_archive::Error> {
 }
 
 fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
-    let (store, database) = (flags.store()?, flags.database());
+    let (store, database) = flags.open()?;
     let snapshots = SnapshotRequests {
         timeline: flags.source.id(),
         timeout: Duration::from_secs(flags.wait),
@@ -320,7 +318,7 @@ fn snapshot(flags: &ArchiveFlags) -> Result<(), ClientError> {
         progress("waiting for the leader to upload a snapshot");
         snapshots.take(&store, output)
     });
-    if flags.source.covers_all(&store, database) {
+    if flags.source.covers_all(&store, database.as_deref()) {
         // The catalog comes first, so that the list of databases is current.
         outcomes.cover_named(&store, None, |outcomes, mut all| {
             all.retain(|named| named.is_listed);

@@ -10,11 +10,16 @@ const COMMANDS: [&str; 4] = ["archive", "recover", "restore", "verify"];
 pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
     let words = Vec::from_iter(std::env::args_os().map(|word| word.display().to_string()));
     let connection = connection(flags, &words);
+    // The environment or a file of flags may name a database that the remedy does not mean.
+    let has_preset = flags.database.is_some();
     let parts = remedy.split('`').map(|part| {
         let command = part
             .strip_prefix("wallaby ")
             .and_then(|rest| rest.split(' ').next());
         match command {
+            Some("archive" | "verify") if has_preset && !part.contains(" --database ") => {
+                format!("{part} --database ''{connection}")
+            }
             Some(command) if COMMANDS.contains(&command) => format!("{part}{connection}"),
             _ => part.to_owned(),
         }
@@ -29,8 +34,9 @@ fn connection(flags: &ClusterFlags, words: &[String]) -> String {
         let mut names = given.filter_map(|flag| flag.trim_start_matches('-').split('=').next());
         names.any(|given| given == name || (given, name) == ("to", "host"))
     };
-    let nodes = flags.host.iter().filter_map(|host| parse_host(host).ok());
-    let nodes = Vec::from_iter(nodes.map(|(url, _)| split_database(&url).0.to_owned()));
+    let hosts = Vec::from_iter(flags.host.iter().filter_map(|host| parse_host(host).ok()));
+    let names_database = hosts.iter().any(|(url, _)| split_database(url).1.is_some());
+    let nodes = Vec::from_iter(hosts.iter().map(|(url, _)| split_database(url).0));
     let user = flags.user.as_ref().and_then(|user| user.split(':').next());
     let values = [
         (
@@ -46,7 +52,8 @@ fn connection(flags: &ClusterFlags, words: &[String]) -> String {
     ];
     let mut text = String::new();
     for (name, value) in values {
-        if let Some(value) = value.filter(|_| is_given(name)) {
+        let is_needed = is_given(name) || (name == "host" && names_database);
+        if let Some(value) = value.filter(|_| is_needed) {
             text.extend([" --", name, " ", &quoted(value)]);
         }
     }
@@ -77,11 +84,24 @@ mod tests {
         let repeated = |words: [&str; 2]| connection(&flags, &words.map(str::to_owned));
         assert_eq!(
             repeated(["--config", "user"]),
-            " --config 'my prod/admin.toml'"
+            " --config 'my prod/admin.toml' --host http://a:1,https://b"
         );
         assert_eq!(
             repeated(["-to=a", "--user"]),
             " --host http://a:1,https://b --user admin"
+        );
+    }
+
+    #[test]
+    fn preset_database_does_not_redirect_a_remedy() {
+        let flags = ClusterFlags {
+            database: Some("acme".to_owned()),
+            ..ClusterFlags::default()
+        };
+        let remedy = "Run `wallaby archive select` or `wallaby verify --database other`.";
+        assert_eq!(
+            with_connection(remedy, &flags),
+            remedy.replace("select", "select --database ''")
         );
     }
 }

@@ -46,7 +46,8 @@ pub fn run(flags: &VerifyFlags) -> Result<(), ClientError> {
         has_new_times: AtomicBool::new(false),
         write_error: OnceLock::new(),
     };
-    let database = flags.cluster.database.as_deref();
+    let database = flags.cluster.database_name()?;
+    let database = database.as_deref();
     let store = source.store(flags.archive.as_deref(), &flags.cluster, database)?;
     let mut outcomes = Outcomes::begin(|output, progress| {
         verifier.record(&store, verifier.verify(&store, output, progress))

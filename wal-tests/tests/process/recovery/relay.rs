@@ -90,6 +90,14 @@ fn tables_are_restored_without_url_or_key() {
     ] {
         assert_contains(&wallaby(&host, line).unwrap_err(), error);
     }
+    for line in [
+        "verify",
+        "archive acknowledge",
+        "archive select -timeline 1",
+    ] {
+        let error = wallaby(&format!("{host}/d/ghost"), line).unwrap_err();
+        assert_contains(&error, "no database named ghost");
+    }
 
     let bare = ProcessCluster::start(1, &Formation::Join, &[]);
     let error = wallaby(bare.address(0), "verify").unwrap_err();
