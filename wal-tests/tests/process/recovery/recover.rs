@@ -29,21 +29,34 @@ fn spawn_recover(address: &str, arguments: &[&str]) -> Child {
     call.stdout(Stdio::null()).spawn().unwrap()
 }
 
-/// Kills the command as soon as a node has logged `text` more than `before` times.
-fn interrupt(cluster: &ProcessCluster, mut call: Child, node: usize, text: &str, before: usize) {
-    while cluster.log_text(node).matches(text).count() <= before
-        && call.try_wait().unwrap().is_none()
-    {
+/// Kills the command as soon as it has reached a step.
+fn interrupt(mut call: Child, is_reached: impl Fn() -> bool) {
+    while !is_reached() && call.try_wait().unwrap().is_none() {
         std::thread::sleep(Duration::from_millis(1));
     }
     call.kill().unwrap();
     call.wait().unwrap();
 }
 
+fn wait_responding(cluster: &mut ProcessCluster, lost: &str) {
+    cluster.wait("the survivors", |it| {
+        let plan = recover(it, &["default", lost]).unwrap_or_else(|text| text);
+        let responds = plan.contains("DATABASE") || plan.contains("Nothing was changed");
+        responds.then_some(()).ok_or(plan)
+    });
+}
+
 /// The copies of the default database in the plan for these lost nodes.
 fn planned_copies(cluster: &mut ProcessCluster, node: usize, lost: &str) -> Value {
     cluster.wait("a plan", |it| {
-        let output = run(&["recover", "-json", lost, "-host", it.address(node)]);
+        let output = run(&[
+            "recover",
+            "default",
+            "-json",
+            lost,
+            "-host",
+            it.address(node),
+        ]);
         let plan = String::from_utf8_lossy(&output.stdout);
         let plan: Value = serde_json::from_str(plan.lines().next().unwrap_or_default())
             .map_err(|_| format!("{output:?}"))?;
@@ -163,7 +176,14 @@ fn archive_that_continues_the_survivor_is_the_source() {
     cluster.start_node(1);
     cluster.wait_problem(0, "unreachable", &["without its data"]);
 
-    let output = recover(&cluster, &["-yes", "-json", "-lost=node3"]).unwrap();
+    let output = run(&[
+        "recover",
+        "-json",
+        "-lost=node3",
+        "-host",
+        cluster.address(0),
+    ]);
+    let output = String::from_utf8(output.stdout).unwrap();
     let plan: Value = serde_json::from_str(output.lines().next().unwrap()).unwrap();
     let databases = plan["plan"]["databases"].as_array().unwrap();
     assert_eq!(databases.len(), 4, "{output}");
@@ -176,8 +196,18 @@ fn archive_that_continues_the_survivor_is_the_source() {
             "{output}"
         );
     }
-    let aside = format!("replaced-{}/db.sqlite", plan["plan"]["aside"]);
-    assert_eq!(fixture::rows_in(&cluster.data_dir(0).join(aside), "t"), [1]);
+
+    let dir = cluster.data_dir(0).to_owned();
+    let call = spawn_recover(cluster.address(0), &["-yes", "-lost=node3"]);
+    interrupt(call, || dir.join("recovery.archive").exists());
+    cluster.kill(0);
+    cluster.start_node(0);
+    wait_responding(&mut cluster, "-lost=node3");
+    recover(&cluster, &["-yes", "-lost=node3"]).unwrap();
+    let folders = fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path());
+    let mut aside = folders.filter(|it| it.to_string_lossy().contains("/replaced-"));
+    let file = aside.find_map(|it| Some(it.join("db.sqlite")).filter(|it| it.exists()));
+    assert_eq!(fixture::rows_in(&file.unwrap(), "t"), [1]);
     expect_rows(&mut cluster, "late", &[7]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
     archive.extend(&mut cluster, 3);
@@ -205,6 +235,17 @@ fn cluster_without_logs_continues_from_its_newest_files() {
     }
 }
 
+/// Writes through both survivors. If each led a cluster of its own, one row would be lost later.
+fn probe_writes(cluster: &ProcessCluster, acknowledged: &mut Vec<Vec<Value>>) {
+    let sql = json!(["INSERT INTO probes VALUES(hex(randomblob(8))) RETURNING v"]);
+    let client = Client::new(Duration::from_millis(300));
+    for node in 0..2 {
+        if let Outcome::Completed(it) = client.write(cluster.address(node), "/db/request", &sql) {
+            acknowledged.extend(it.rows(0));
+        }
+    }
+}
+
 /// The second of the two survivors has a row that the first lacks. Each round kills the command and
 /// a survivor when a survivor has reached another step.
 #[test]
@@ -219,6 +260,7 @@ fn interrupted_recovery_can_be_repeated() {
         (1, "bootstrapping the catalog"),
     ];
     let mut cluster = start(5, &[]);
+    wal_tests::databases::execute(cluster.address(0), "default", "CREATE TABLE probes(v)");
     cluster.kill(0);
     replicate(&mut cluster, 2, &[1, 2, 3]);
     // Without a leader, the first node stays behind.
@@ -230,6 +272,7 @@ fn interrupted_recovery_can_be_repeated() {
         &["wallaby recover --lost node3,node4,node5"],
     );
     let arguments = ["-yes", "-lost=node3,node4,node5"];
+    let mut acknowledged = Vec::new();
     for (node, text) in steps {
         let before = if text.contains("catalog") {
             cluster.log_text(node).matches(text).count()
@@ -237,17 +280,26 @@ fn interrupted_recovery_can_be_repeated() {
             0
         };
         let call = spawn_recover(cluster.address(random.below(2)), &arguments);
-        interrupt(&cluster, call, node, text, before);
+        interrupt(call, || {
+            cluster.log_text(node).matches(text).count() > before
+        });
         let victim = random.pick(&[node, node, 1 - node]);
         cluster.kill(victim);
+        probe_writes(&cluster, &mut acknowledged);
         cluster.start_node(victim);
-        cluster.wait("both survivors", |it| {
-            let plan = recover(it, &arguments[1..]).unwrap_or_else(|text| text);
-            let responds = plan.contains("DATABASE") || plan.contains("Nothing was changed");
-            responds.then_some(()).ok_or(plan)
-        });
+        wait_responding(&mut cluster, arguments[1]);
+        probe_writes(&cluster, &mut acknowledged);
     }
     recover(&cluster, &arguments).unwrap();
+    probe_writes(&cluster, &mut acknowledged);
+    let kept = cluster.wait("the probes", |it| {
+        it.client()
+            .query(it.address(0), "linearizable", "SELECT v FROM probes")
+    });
+    assert!(
+        acknowledged.iter().all(|it| kept.contains(it)),
+        "{acknowledged:?}: {kept:?}"
+    );
     for (node, name) in [0, 1]
         .into_iter()
         .flat_map(|node| BOTH.map(|name| (node, name)))
@@ -273,7 +325,9 @@ fn survivor_can_replace_the_founder() {
     let last = planned_copies(&mut cluster, 0, lost)[1]["index"].as_u64();
 
     let call = spawn_recover(cluster.address(0), &["-yes", lost]);
-    interrupt(&cluster, call, 0, "an operator is recovering", 0);
+    interrupt(call, || {
+        cluster.log_text(0).contains("an operator is recovering")
+    });
     cluster.kill(1);
     cluster.wait_log(0, "recovering the cluster with");
     cluster.kill(0);
@@ -304,4 +358,23 @@ fn survivor_can_replace_the_founder() {
     let rows = &[1, 2, 3][..if last > acknowledged { 3 } else { 2 }];
     let address = cluster.address(1).to_owned();
     expect_rows_at(&mut cluster, &address, rows);
+}
+
+#[test]
+fn read_replica_stays_one_until_it_is_the_last_survivor() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
+    cluster.arguments(2).insert(0, "-raft-non-voter".to_owned());
+    cluster.start_all(&Formation::Join);
+    let replica = cluster.address(2).to_owned();
+    for (row, lost) in [(1, 1), (2, 0)] {
+        fixture::insert(&mut cluster, row);
+        cluster.wait_converged();
+        cluster.kill(lost);
+        let lost = format!("-lost=node{}", lost + 1);
+        printed(&run(&["recover", "-yes", &lost, "-host", &replica])).unwrap();
+        let nodes = cluster.client().json(&replica, "/nodes?nonvoters").unwrap();
+        assert_eq!(nodes["node3"]["voter"], row == 2, "{nodes}");
+    }
+    drop(try_insert(&cluster, 2, 3).expect_success());
+    expect_rows_at(&mut cluster, &replica, &[1, 2, 3]);
 }
