@@ -77,6 +77,8 @@ checks! {
     AutoBackupConfig = "auto_backup_config",
     /// Uploads to the archive fail or hang.
     Archive = "archive",
+    /// The archive or its key is inside the data directory.
+    ArchiveLocation = "archive_location",
     /// The archive belongs to another cluster, or its timelines conflict.
     ArchiveTimeline = "archive_timeline",
     /// The recovery window has a gap or a corrupt object.
@@ -149,6 +151,7 @@ impl Check {
             | Self::ArchiveConfig
             | Self::AutoBackupConfig
             | Self::AutoBackup
+            | Self::ArchiveLocation
             | Self::ArchiveTimeline
             | Self::ArchiveIntegrity
             | Self::ArchiveVerification => Some(recoverable),

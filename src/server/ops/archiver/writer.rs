@@ -40,8 +40,6 @@ pub(super) struct Writer {
     pages: PageUploads,
     /// Whether the keys must still be compared with those of the node's last run.
     must_follow_keys: bool,
-    /// What a restore needs and is inside the data directory. It is looked up with the keys.
-    misplaced: Option<Problem>,
     /// Whether this attachment has recorded the archive's origin, and has seen no conflict since.
     is_origin: bool,
     /// The time of the last commit that the leader had archived at this follower's previous probe.
@@ -55,7 +53,6 @@ impl Writer {
         Self {
             must_follow_keys: context.store.is_default(),
             context,
-            misplaced: None,
             is_origin: false,
             is_leading: false,
             has_conflict: false,
@@ -94,7 +91,8 @@ impl Writer {
 
     fn follow_keys(&mut self) -> Result<(), ArchiveError> {
         if self.must_follow_keys {
-            self.misplaced = misplaced(&self.context);
+            let monitor = self.context.database.monitor();
+            monitor.report(Check::ArchiveLocation, misplaced(&self.context));
             marks::follow_keys(&self.context)?;
             self.must_follow_keys = false;
             self.leader_probes.reset();
@@ -331,7 +329,6 @@ impl Writer {
                 Problem::warning(format!("this node cannot use {url}: {failure}"), remedy)
             }
         });
-        let problem = problem.or_else(|| self.misplaced.clone());
         database.monitor().report(Check::Archive, problem);
         database
             .archiving()

@@ -776,6 +776,6 @@ fn archive_inside_the_data_directory_is_reported() {
     cluster.stop(0);
     cluster.arguments(0).insert(0, format!("-archive={url}"));
     cluster.start_node(0);
-    cluster.wait_problem(0, "archive", &["inside the data directory"]);
+    cluster.wait_problem(0, "archive_location", &["inside the data directory"]);
     wait_unrecoverable(&mut cluster);
 }
