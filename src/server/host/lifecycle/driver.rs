@@ -165,7 +165,10 @@ impl Driver {
     /// Only a health check of the open replica clears a problem. The group would close before that
     /// check, so the problem could stay for ever.
     fn await_health_check(&self, guard: DatabaseGuard) {
-        if self.inventory.has_problem(guard.replica().key()) {
+        // No check clears a divergence. The leader wakes such a replica again and again, so these
+        // guards would keep it open, and leave no capacity for the recovery.
+        let has_diverged = guard.group().divergence().is_some();
+        if !has_diverged && self.inventory.has_problem(guard.replica().key()) {
             self.tasks.spawn("await a health check", async move {
                 sleep(HEALTH_CHECK_WAIT).await;
                 drop(guard);
