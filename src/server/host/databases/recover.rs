@@ -297,12 +297,16 @@ impl Attempt<'_> {
         let survivors = &self.recoverer.survivors;
         let key = key_of(record);
         let is_at_rest = record.source.is_none() && record.target.is_empty();
+        // A sleeping replica notices a divergence only when it wakes. If the default database has
+        // one, a plan that woke none would hide most of its losses.
+        let may_have_diverged = self.diverged.contains(&key.id)
+            || self.call.survivors.values().any(|node| node.has_diverged);
         // The cluster itself restores a database that comes from the archive.
         let is_restored = record.group.is_none() && record.source == Some(Source::Archive);
         if record.state() == DatabaseState::Creating
             || (is_restored && record.failure.is_none())
             || (is_at_rest
-                && !self.diverged.contains(&key.id)
+                && !may_have_diverged
                 && survivors
                     .has_majority(self.roster(), key, &record.nodes)
                     .await)
