@@ -191,10 +191,12 @@ fn has_copied_volume(timelines: &TimelineTree, selected: &Timeline) -> bool {
     let mut rivals = candidates
         .into_iter()
         .filter(|other| !timelines.contains(selected, other));
-    rivals.any(|rival| {
-        let reason = rival.record.as_ref().map(|record| record.reason);
-        writer(rival) == writer(selected) || reason == Some(wallaby_archive::Reason::Recovery)
-    })
+    // A recovery keeps the volumes, but changes the writer.
+    let is_recovered = |timeline: &Timeline| {
+        let reason = timeline.record.as_ref().map(|record| record.reason);
+        reason == Some(wallaby_archive::Reason::Recovery)
+    };
+    rivals.any(|it| writer(it) == writer(selected) || is_recovered(it) || is_recovered(selected))
 }
 
 fn wait_for_review(store: &Store, mark: &Mark, timeout: Duration) -> Result<(), ClientError> {
