@@ -408,3 +408,28 @@ fn survivor_without_a_catalog_or_an_archive_is_told_the_way_out() {
     recover(&cluster, &["-from", "survivor"]).unwrap();
     expect_rows(&mut cluster, "acme", &[1]);
 }
+
+/// The survivor has five times as many databases as may be open, and all of them sleep.
+#[test]
+fn many_sleeping_databases_are_recovered_at_once() {
+    let flags = ["-database-sleep-after=300ms", "-database-max-open=8"];
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &flags);
+    let rows = Vec::from_iter((1..=40).map(|row| (format!("db{row}"), row)));
+    for (name, row) in &rows {
+        create(cluster.address(0), name);
+        insert(&mut cluster, name, *row);
+    }
+    databases::wait_settled(&mut cluster);
+    for (name, _) in &rows {
+        let record = record(cluster.address(0), name);
+        databases::wait_asleep(&mut cluster, &record);
+    }
+    [1, 2].into_iter().for_each(|node| cluster.kill(node));
+    let plan = recover(&cluster, &["-lost=node2,node3"]).unwrap();
+    // The default database and the catalog are in the plan too.
+    assert_eq!(plan.matches("continue from here").count(), 42, "{plan}");
+    for (name, row) in &rows {
+        insert(&mut cluster, name, 100);
+        expect_rows(&mut cluster, name, &[*row, 100]);
+    }
+}
