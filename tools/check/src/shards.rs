@@ -187,6 +187,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly drill::every",
     "nightly drill::load",
     "nightly drill::random",
+    "nightly drill::recovery",
     "nightly drill::runbook",
     "nightly migrations::alembic",
     "nightly migrations::drizzle_kit",
@@ -304,6 +305,13 @@ const GROUPS: &[Group] = &[
             "nightly drill::runbook",
         ],
         sizes: "WAL_DATABASES=200",
+    },
+    Group {
+        name: "recovery-drills",
+        parts: 1,
+        minutes: 8,
+        tests: &["nightly drill::recovery"],
+        sizes: "",
     },
     Group {
         name: "power",

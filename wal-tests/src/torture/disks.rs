@@ -55,6 +55,12 @@ impl Disks {
         self
     }
 
+    /// Doubles the normal size.
+    pub(super) fn double(&mut self) {
+        self.size_bytes *= 2;
+        (0..self.dirs.len()).for_each(|node| self.enlarge(node));
+    }
+
     /// Returns whether the file systems are mounted.
     pub(super) fn exist(&self) -> bool {
         !self.dirs.is_empty()

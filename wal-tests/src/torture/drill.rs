@@ -6,6 +6,7 @@
 //! faults, and within 60 s after they end. Every violation is a panic, which keeps the logs.
 
 mod application;
+mod disasters;
 mod faults;
 mod init;
 mod ledger;
@@ -32,6 +33,7 @@ use ledger::Ledger;
 use load::Writers;
 
 pub use application::HostFault;
+pub use disasters::Disaster;
 pub use faults::LastingFault;
 pub use init::Init;
 pub use load::Load;
@@ -84,10 +86,30 @@ impl Drill {
     /// every file operation down. Returns `None` if this system cannot provide them.
     #[must_use]
     pub fn start(seed: u64, nodes: usize, databases: usize, stalls: bool) -> Option<Self> {
+        Self::start_with(seed, nodes, databases, stalls, true)
+    }
+
+    /// Starts three nodes for [`Self::survive`], with or without an archive.
+    #[must_use]
+    pub fn start_for_disasters(seed: u64, databases: usize, has_archive: bool) -> Option<Self> {
+        let mut drill = Self::start_with(seed, 3, databases, false, has_archive)?;
+        // The manual asks for space for the copies that a recovery sets aside.
+        drill.site.disks.double();
+        Some(drill)
+    }
+
+    fn start_with(
+        seed: u64,
+        nodes: usize,
+        databases: usize,
+        stalls: bool,
+        has_archive: bool,
+    ) -> Option<Self> {
         println!("drill with {nodes} nodes and {databases} named databases; seed {seed}");
         let mut random = Random::new(seed);
         // From ten databases on, the full load uses more than may be open, also on five nodes.
-        let site = Site::start(nodes, (databases * 2 / 5).max(4), stalls, random.bits())?;
+        let open_max = (databases * 2 / 5).max(4);
+        let site = Site::start(nodes, open_max, stalls, has_archive, random.bits())?;
         let addresses = site.cluster().addresses();
         let ledger = Arc::new(Ledger::create(&addresses[0], databases));
         Some(Self {

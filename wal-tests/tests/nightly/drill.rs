@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use wal_tests::seed::{Random, seed};
 use wal_tests::stalling_disk::Calls;
-use wal_tests::torture::{Drill, HostFault, LastingFault, Load, Mistake, Promise};
+use wal_tests::torture::{Disaster, Drill, HostFault, LastingFault, Load, Mistake, Promise};
 
 use crate::torture::setting;
 
@@ -123,6 +123,33 @@ fn runbook_replaces_all_nodes_under_load() {
         drill.set_load(Load::Full);
         (0..5).for_each(|node| drill.replace(node));
     });
+}
+
+fn survive(disaster: Disaster) {
+    for has_archive in [false, true] {
+        let drill = Drill::start_for_disasters(seed(), 5, has_archive);
+        run(drill, |drill| drill.survive(disaster));
+    }
+}
+
+#[test]
+fn recovery_from_a_lost_majority_keeps_to_its_plan() {
+    survive(Disaster::LostMajority);
+}
+
+#[test]
+fn recovery_from_lost_logs_keeps_to_its_plan() {
+    survive(Disaster::LostLogs);
+}
+
+#[test]
+fn recovery_from_old_copies_keeps_the_original_history() {
+    survive(Disaster::OldCopies(0));
+}
+
+#[test]
+fn recovery_from_old_copies_keeps_their_history() {
+    survive(Disaster::OldCopies(1));
 }
 
 const DATABASES: usize = 10;

@@ -14,7 +14,9 @@ use crate::links::Rule;
 use crate::network::Network;
 use crate::seed::Random;
 use crate::stalling_disk::{Calls, Stall};
+use crate::third_party::copy;
 use crate::torture::disks::{self, Disks};
+use crate::torture::nemesis::name;
 use crate::{partition, scratch};
 
 /// A fault that lasts until the drill ends it, or until the node has caught up. A `usize` is the
@@ -126,12 +128,13 @@ impl LastingFault {
 pub(super) struct Site {
     pub(super) application: Option<Application>,
     // The volumes are unmounted before the cluster removes its directory.
-    disks: Disks,
+    pub(super) disks: Disks,
     cluster: ProcessCluster,
     network: Network,
     authority: CertificateAuthority,
     certificates: Vec<Files>,
     store: scratch::Dir,
+    pub(super) has_archive: bool,
     stalls: bool,
     active: Vec<LastingFault>,
     mistake: Option<Made>,
@@ -140,7 +143,13 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn start(nodes: usize, open_max: usize, stalls: bool, seed: u64) -> Option<Self> {
+    pub(super) fn start(
+        nodes: usize,
+        open_max: usize,
+        stalls: bool,
+        has_archive: bool,
+        seed: u64,
+    ) -> Option<Self> {
         let store = scratch::in_memory();
         let url = format!("file://{}", store.path().display());
         let flags = [
@@ -152,9 +161,10 @@ impl Site {
             // On a busy machine, a leader that waits for a CPU would be a fault of its own.
             "-raft-election-timeout=1200ms",
         ];
+        let flags = &flags[usize::from(!has_archive)..];
         // The certificates are issued for the loopback address.
         let (mut cluster, links) =
-            partition::prepare_behind_proxies(nodes, &Formation::Init, &flags, seed);
+            partition::prepare_behind_proxies(nodes, &Formation::Init, flags, seed);
         if stalls && !crate::torture::use_stalling_disks(&mut cluster) {
             return None;
         }
@@ -177,6 +187,7 @@ impl Site {
             authority,
             certificates,
             store,
+            has_archive,
             stalls,
             active: Vec::new(),
             mistake: None,
@@ -293,6 +304,47 @@ impl Site {
     pub(super) fn start_down(&mut self) {
         for node in std::mem::take(&mut self.down) {
             self.cluster.start_node(node);
+        }
+    }
+
+    /// Starts one of the nodes that are down.
+    pub(super) fn start_one(&mut self, node: usize) {
+        self.down.retain(|down| *down != node);
+        self.cluster.start_node(node);
+    }
+
+    /// See [`ProcessCluster::wait`].
+    pub(super) fn wait<T>(
+        &mut self,
+        what: &str,
+        attempt: impl FnMut(&ProcessCluster) -> Result<T, String>,
+    ) -> T {
+        self.cluster.wait(what, attempt)
+    }
+
+    /// Takes snapshots of the volumes of running nodes, all at the same moment.
+    pub(super) fn copy_volumes(&mut self, nodes: &[usize]) -> scratch::Dir {
+        let volumes = scratch::in_memory();
+        nodes.iter().for_each(|node| self.cluster.pause(*node));
+        for &node in nodes {
+            copy(
+                self.cluster.data_dir(node),
+                &volumes.path().join(name(node)),
+            );
+        }
+        nodes.iter().for_each(|node| self.cluster.resume(*node));
+        volumes
+    }
+
+    /// Starts nodes that are down from the result of [`Self::copy_volumes`].
+    pub(super) fn put_back(&mut self, nodes: &[usize], volumes: &scratch::Dir) {
+        for &node in nodes {
+            self.wipe(node);
+            copy(
+                &volumes.path().join(name(node)),
+                self.cluster.data_dir(node),
+            );
+            self.start_one(node);
         }
     }
 

@@ -25,11 +25,17 @@ pub(super) struct Ledger {
 /// The time from a request to its acknowledgement.
 type Span = Range<Instant>;
 
+#[derive(Clone, Copy)]
+struct Row {
+    id: i64,
+    raft_index: u64,
+}
+
 #[derive(Default)]
 struct Records {
     /// The databases that the drill has not tried to delete.
     created: BTreeMap<String, Span>,
-    rows: BTreeMap<String, Vec<(i64, Span)>>,
+    rows: BTreeMap<String, Vec<(Row, Span)>>,
     deleted: Vec<(String, Span)>,
     revoked: Vec<(String, Span)>,
     /// The periods whose changes a restore was allowed to lose.
@@ -38,8 +44,7 @@ struct Records {
 
 impl Records {
     fn is_owed(&self, change: &Span) -> bool {
-        let overlaps = |period: &Span| change.start < period.end && period.start < change.end;
-        !self.excused.iter().any(overlaps)
+        !self.excused.iter().any(|period| overlaps(change, period))
     }
 
     fn owed<T: Clone>(&self, changes: &[(T, Span)]) -> Vec<(T, Span)> {
@@ -111,6 +116,18 @@ impl Ledger {
         self.records().excused.push(period);
     }
 
+    /// Allows one database to lose the changes of this period, except for its rows up to `index`.
+    pub(super) fn forget(&self, name: &str, period: &Span, index: u64) {
+        let mut records = self.records();
+        if let Some(rows) = records.rows.get_mut(name) {
+            rows.retain(|(row, span)| row.raft_index <= index || !overlaps(span, period));
+        } else if name == "_catalog" {
+            records.created.retain(|_, span| !overlaps(span, period));
+            records.deleted.retain(|(_, span)| !overlaps(span, period));
+            records.revoked.retain(|(_, span)| !overlaps(span, period));
+        }
+    }
+
     pub(super) fn write(&self, address: &str, name: &str) -> Result<(), String> {
         self.write_with(&self.client, address, name)
     }
@@ -121,7 +138,8 @@ impl Ledger {
         let statements = json!([TABLE, ["INSERT INTO t VALUES(?)", id]]);
         match client.execute(&at(address, name), &statements) {
             Outcome::Completed(results) if results.error().is_none() => {
-                let row = (id, sent..Instant::now());
+                let raft_index = results.raft_index.expect("a write has no index");
+                let row = (Row { id, raft_index }, sent..Instant::now());
                 self.records()
                     .rows
                     .entry(name.to_owned())
@@ -288,7 +306,7 @@ impl Ledger {
             drop(records);
             let violation = match read(name) {
                 Ok(found) => {
-                    lost.retain(|(id, _)| !found.contains(id));
+                    lost.retain(|(row, _)| !found.contains(&row.id));
                     let age = lost.first()?.1.end.elapsed();
                     format!(
                         "{name} has lost {} rows, the first from {age:.1?} ago",
@@ -339,6 +357,10 @@ impl Ledger {
             turn += 1;
         }
     }
+}
+
+fn overlaps(change: &Span, period: &Span) -> bool {
+    change.start < period.end && period.start < change.end
 }
 
 fn read_backup(bytes: &[u8]) -> rusqlite::Result<BTreeSet<i64>> {

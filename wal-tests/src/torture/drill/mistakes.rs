@@ -71,12 +71,7 @@ impl Mistake {
                 wrong.insert(0, format!("-archive=file://{path}"));
             }
             Self::MissingVolume => *wrong.last_mut().expect("no data directory") = path,
-            Self::DeletedFiles(pattern) => {
-                let mut find = Command::new("find");
-                find.arg(cluster.data_dir(node))
-                    .args(["-name", pattern, "-delete"]);
-                assert!(find.status().is_ok_and(|status| status.success()));
-            }
+            Self::DeletedFiles(pattern) => delete_files(cluster, node, pattern),
             Self::Rehearsal => has_clone = rehearse(&archive),
             Self::NeedlessInit(_) => {
                 disks::wipe(cluster.data_dir(node)).expect("failed to wipe the data directory");
@@ -96,6 +91,13 @@ impl Mistake {
             _dir: dir,
         }
     }
+}
+
+pub(super) fn delete_files(cluster: &ProcessCluster, node: usize, pattern: &str) {
+    let mut find = Command::new("find");
+    find.arg(cluster.data_dir(node))
+        .args(["-name", pattern, "-delete"]);
+    assert!(find.status().is_ok_and(|status| status.success()));
 }
 
 /// Returns whether the rehearsal has taken over the archive.
@@ -142,11 +144,12 @@ pub(super) fn select_as_printed(cluster: &ProcessCluster, remedy: &str) -> bool 
     true
 }
 
-/// Removes the copies that rebuilt nodes have set aside, for which the volumes are too small.
+/// Removes the copies that rebuilds and recoveries have set aside, for which the volumes are too small.
 pub(super) fn remove_quarantined(cluster: &ProcessCluster) {
     let dirs = (0..cluster.size()).flat_map(|node| cluster.data_dir(node).read_dir());
     for entry in dirs.flatten().flatten() {
-        if entry.file_name().to_string_lossy().starts_with("corrupt-") {
+        let name = entry.file_name().display().to_string();
+        if name.starts_with("corrupt-") || name.starts_with("replaced-") {
             drop(std::fs::remove_dir_all(entry.path()));
         }
     }
