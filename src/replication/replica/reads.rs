@@ -134,7 +134,7 @@ impl Reads {
     }
 
     /// Whether the local database may exceed the staleness bound.
-    fn is_stale(&self, limit: Freshness) -> bool {
+    pub(crate) fn is_stale(&self, limit: Freshness) -> bool {
         if limit.max.is_zero() || self.consensus.leader_id_for_weak_read().is_some() {
             return false;
         }

@@ -418,6 +418,20 @@ fn lost_quorum_is_reported() {
         }
     });
     assert_eq!(request(&address, "GET /readyz?noleader").status, 200);
+    for method in ["GET", "HEAD", "OPTIONS"] {
+        for (query, status) in [
+            ("timeout=1ms", 503),
+            ("freshness=1ms", 503),
+            ("freshness=1h", 200),
+        ] {
+            let line = format!("{method} /readyz?{query}");
+            assert_eq!(request(&address, &line).status, status, "{line}");
+        }
+    }
+    let preflight = [("access-control-request-method", "GET")];
+    let client = cluster.client();
+    let preflight = client.send("OPTIONS", &address, "/readyz", &preflight, &Value::Null);
+    assert_eq!(preflight.unwrap().status, 200);
     let local = post(&address, "/db/query?level=none", r#"["SELECT 1"]"#);
     assert_eq!(local.status, 200, "{}", local.body);
     cluster.wait("writes to be rejected", |_| {

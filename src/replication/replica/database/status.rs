@@ -10,9 +10,9 @@ use crate::feed::retention::RetainedLog;
 use crate::instance::Replica;
 use crate::slot::Slot;
 use wallaby_pages::StartLock;
-use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::changes::ChangeStatus;
 use wallaby_runtime::requests::session::TransactionStats;
+use wallaby_runtime::requests::{Freshness, RequestError};
 use wallaby_runtime::status::{MemberRole, MemberStatus, NodeStatus};
 use wallaby_store::commit::traced::TracedStage;
 
@@ -292,6 +292,13 @@ impl Monitor<'_> {
         let deadline = Instant::now() + timeout.min(replica.group.consensus.contact_timeout());
         let confirmed = read_index(self.slot, &READINESS, deadline).await;
         confirmed.map(drop).map_err(|_| LeaderProbeError::NoQuorum)
+    }
+
+    /// Whether a read at level `none` with this limit would be rejected as stale.
+    #[must_use]
+    pub fn is_stale(self, limit: Freshness) -> bool {
+        let replica = self.slot.replica().ok();
+        replica.is_none_or(|replica| replica.reads.is_stale(limit))
     }
 
     /// Counts the interactive transactions that this node holds.

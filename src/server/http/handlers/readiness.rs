@@ -1,12 +1,28 @@
 //! `GET /readyz`: the readiness probe. The body has one line per check, up to the first failure.
 
-use http::header::CONTENT_TYPE;
-use http::{Response, StatusCode};
+use http::header::{ACCESS_CONTROL_REQUEST_METHOD, CONTENT_TYPE};
+use http::{Method, Request, Response, StatusCode};
 
 use crate::server::body::{self, Body};
 use crate::server::parameters::Parameters;
 use crate::server::respond::{self, PLAIN};
+use crate::server::routes::{self, Endpoint};
 use crate::server::state::Server;
+
+/// Turns the other methods that load balancers probe with into GET, except for a CORS preflight.
+pub(crate) fn treat_as_get<B>(request: &mut Request<B>) {
+    let is_preflight = || {
+        request
+            .headers()
+            .contains_key(ACCESS_CONTROL_REQUEST_METHOD)
+    };
+    let method = request.method();
+    if (method == Method::HEAD || (method == Method::OPTIONS && !is_preflight()))
+        && routes::find(request.uri().path()).is_some_and(|it| it.endpoint == Endpoint::Ready)
+    {
+        *request.method_mut() = Method::GET;
+    }
+}
 
 pub(crate) async fn handle(server: &Server, parameters: &Parameters) -> Response<Body> {
     let mut lines = vec!["[+]node ok".to_owned()];
@@ -55,15 +71,15 @@ async fn failure(
     if let Some(reason) = status.start_blocked {
         return Some(format!("[+]store not ready: {reason}"));
     }
-    if status.leader.is_none() {
+    let monitor = server.database.monitor();
+    if let Some(limit) = parameters.freshness {
+        // This waits for no other node, so a balancer cannot take an election for a dead host.
+        if monitor.is_stale(limit) {
+            return Some("[+]leader not contactable: freshness exceeded".to_owned());
+        }
+    } else if status.leader.is_none() {
         return Some("[+]leader does not exist".to_owned());
-    }
-    if let Err(error) = server
-        .database
-        .monitor()
-        .check_leader_reachable(parameters.timeout)
-        .await
-    {
+    } else if let Err(error) = monitor.check_leader_reachable(parameters.timeout).await {
         return Some(format!("[+]leader not contactable: {error}"));
     }
     lines.push("[+]leader ok".to_owned());

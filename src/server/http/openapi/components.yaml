@@ -44,7 +44,7 @@ components:
       schema: {enum: [none, weak, linearizable, strong, auto, ''], default: weak},
       description: "The read consistency level, in any case; see `wallaby help consistency`."}
     freshness: {name: freshness, in: query, schema: {$ref: '#/components/schemas/Duration'},
-      description: "With level=none, the maximum time since the node heard from the leader."}
+      description: "With level=none and for /readyz, the maximum time since leader contact."}
     freshness_strict: {name: freshness_strict, in: query, schema: {type: string},
       description: "Flag; requires `freshness`, and also limits the age of the data to it."}
     linearizable_timeout: {name: linearizable_timeout, in: query,

@@ -828,6 +828,7 @@ paths:
       parameters:
         - $ref: '#/components/parameters/sync'
         - $ref: '#/components/parameters/noleader'
+        - $ref: '#/components/parameters/freshness'
         - $ref: '#/components/parameters/timeout'
       responses:
         '200': {$ref: '#/components/responses/Readiness'}

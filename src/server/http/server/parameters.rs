@@ -16,7 +16,7 @@
 //! | `timeout` | duration | 30 s | request timeout; the statements are then cancelled |
 //! | `linearizable_timeout` | duration | 10 s | timeout for confirming the leader |
 //! | `db_timeout` | duration | none | timeout for each statement; zero means none |
-//! | `freshness` | duration | none | maximum time since leader contact, for level `none` |
+//! | `freshness` | duration | none | maximum time since leader contact: level `none`, `/readyz` |
 //! | `freshness_strict` | flag | off | also limit the age of the data to `freshness` |
 //! | `redirect` | flag | off | redirect to the leader instead of forwarding the request |
 //! | `retries` | integer | 0 | no effect: see below |

@@ -5,9 +5,9 @@
 //! [`crate::server::routes`] defines the methods and permissions of each path. A named database is
 //! woken only for a request that has the permissions for it.
 //!
-//! OPTIONS on any path gets 200 with no body. An unknown path gets 404. An unauthorized request
-//! gets 401, whatever its method, with a body that gives the reason (rqlite sends none). An
-//! unsupported method gets 405 with an `Allow` header and no body.
+//! OPTIONS gets 200 with no body, unless it probes `/readyz`. An unknown path gets 404. An
+//! unauthorized request gets 401, whatever its method, with a body that gives the reason (rqlite
+//! sends none). An unsupported method gets 405 with an `Allow` header and no body.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -61,6 +61,8 @@ const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 /// Handles one request. Always returns by the shutdown deadline.
 pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> Response<Body> {
     let prefix = selection::take_prefix(&mut request);
+    let is_head = request.method() == Method::HEAD;
+    readiness::treat_as_get(&mut request);
     let is_get = request.method() == Method::GET;
     let is_read_only = is_read_only(&request);
     let mut context = RequestContext::of(&request);
@@ -93,6 +95,10 @@ pub(crate) async fn handle(server: &Arc<Server>, mut request: Request<Body>) -> 
         traced.finish(trace, status, elapsed);
     }
     add_common_headers(response.headers_mut(), server, uri.path());
+    if is_head && is_get {
+        // hyper omits the body by itself only in HTTP/1.
+        *response.body_mut() = body::full("");
+    }
     response
 }
 
