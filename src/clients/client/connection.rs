@@ -105,7 +105,7 @@ impl Connection {
             return Err(ClientError::Cancelled { is_confirmed: true });
         }
         let result = self.spawn(node, request, read);
-        let mut last_probe = Instant::now();
+        let mut next_probe = Instant::now() + FIRST_PROBE_DELAY;
         let mut led_at = Instant::now();
         loop {
             match result.recv_timeout(CANCEL_POLL_INTERVAL) {
@@ -125,7 +125,7 @@ impl Connection {
                 self.close_all();
                 return Err(ClientError::Cancelled { is_confirmed });
             }
-            if last_probe.elapsed() > PROBE_INTERVAL {
+            if Instant::now() > next_probe {
                 if !self.is_responding(node) {
                     self.close_all();
                     return Ok(Attempt::Interrupted(ConnectionError::Unresponsive));
@@ -138,7 +138,7 @@ impl Connection {
                     let source = ConnectionError::NoLeader;
                     return Err(ClientError::OutcomeUnknown { url, source });
                 }
-                last_probe = Instant::now();
+                next_probe = Instant::now() + PROBE_INTERVAL;
             }
         }
     }
@@ -257,7 +257,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the cancel flag is checked.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a request may be pending before, and between, liveness probes.
+/// How long a request may be pending before the first liveness probe.
+const FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
+/// The time between further probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 #[cfg(test)]
