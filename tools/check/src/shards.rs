@@ -189,6 +189,7 @@ const NIGHTLY_ONLY: &[&str] = &[
     "nightly drill::random",
     "nightly drill::recovery",
     "nightly drill::runbook",
+    "nightly failover::",
     "nightly migrations::alembic",
     "nightly migrations::drizzle_kit",
     "nightly migrations::goose",
@@ -500,6 +501,13 @@ const GROUPS: &[Group] = &[
             "nightly orms::sqlalchemy",
         ],
         sizes: "WAL_ORM_KILLS=2",
+    },
+    Group {
+        name: "failover",
+        parts: 1,
+        minutes: 4,
+        tests: &["nightly failover::"],
+        sizes: "",
     },
     Group {
         name: "migrations",

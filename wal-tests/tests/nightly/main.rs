@@ -12,6 +12,7 @@ mod changes;
 mod clouds;
 mod database_torture;
 mod drill;
+mod failover;
 mod hostile_load;
 mod large;
 mod load_large;
