@@ -287,8 +287,9 @@ const KILL_INTERVAL: Duration = Duration::from_secs(10);
 const RETRYABLE: [&str; 3] = ["sqlite_busy", "transaction_timeout", "transaction_closed"];
 
 /// How the clients report a connection to a killed node, in lower case.
-const CONNECTION_LOST: [&str; 10] = [
+const CONNECTION_LOST: [&str; 11] = [
     "broken pipe",
+    "closed connection without response",
     "connection closed before message completed",
     "connection refused",
     "connection reset",

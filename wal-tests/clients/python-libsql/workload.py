@@ -1,25 +1,34 @@
 """Concurrent transactions through libSQL's Python clients, as ../README.md specifies:
-python workload.py libsql|sqlalchemy|sqlalchemy-threads URL...
+python workload.py libsql|sqlalchemy|sqlalchemy-threads|sqlalchemy-async URL...
 
 The drivers hold the global interpreter lock while they wait for a response, so a thread that waits
 for the write lock would block the thread that holds it. The workers are therefore processes, or
-threads that share a pool of one connection.
+threads that share a pool of one connection. The async engine has another driver, and its workers
+are tasks of one event loop.
 """
 
+import asyncio
 import itertools
 import os
+import sqlite3
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import contextmanager
 
+import aiosqlite
 import libsql
 from sqlalchemy import ForeignKey, QueuePool, create_engine, event
+from sqlalchemy.exc import IntegrityError, OperationalError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship, sessionmaker
+from turso_serverless import connection as turso
 
 WORKERS = 8
 FINAL_ROUNDS = 5
 TOKEN = os.environ["WALLABY_TOKEN"]
+# libSQL's drivers raise ValueError for every failure.
+FAILURES = (ValueError, IntegrityError, OperationalError)
 
 
 class Rollback(Exception):
@@ -31,7 +40,7 @@ def violates(constraint):
     """Expects a constraint error. Any other error fails the transaction."""
     try:
         yield
-    except ValueError as error:
+    except (ValueError, IntegrityError) as error:
         if f"{constraint} constraint failed" not in str(error):
             raise
     else:
@@ -165,6 +174,33 @@ class Alchemy:
         raise Rollback
 
 
+class AsyncAlchemy(Alchemy):
+    """The same transactions as tasks of an event loop, on the manual's async engine."""
+
+    def __init__(self, url, loop):
+        turso.Connection.create_function = lambda *args, **kwargs: None
+        turso.IntegrityError = sqlite3.IntegrityError
+        turso.OperationalError = sqlite3.OperationalError
+
+        def connect():
+            return turso.connect(url, auth_token=TOKEN, isolation_level=None)
+
+        self.loop = loop
+        self.engine = create_async_engine(
+            "sqlite+aiosqlite:///remote",
+            async_creator=lambda: aiosqlite.Connection(connect, iter_chunk_size=64),
+        )
+        event.listen(self.engine.sync_engine, "begin", lambda it: it.exec_driver_sql("BEGIN"))
+        self.sessions = async_sessionmaker(self.engine)
+
+    def run(self, kind, name):
+        asyncio.run_coroutine_threadsafe(self.run_task(kind, name), self.loop).result()
+
+    async def run_task(self, kind, name):
+        async with self.sessions.begin() as session:
+            await session.run_sync(getattr(self, kind), name)
+
+
 def report(line):
     """Prints a line with one system call, so that the workers' lines do not interleave."""
     os.write(1, (" ".join(line.split()) + "\n").encode())
@@ -173,7 +209,7 @@ def report(line):
 def first_failure(error):
     """The error that decides the outcome, and not that of the rollback that followed it."""
     cause = error.__context__
-    is_failure = isinstance(cause, ValueError) and "constraint failed" not in str(cause)
+    is_failure = isinstance(cause, FAILURES) and "constraint failed" not in str(cause)
     return first_failure(cause) if is_failure else error
 
 
@@ -187,7 +223,7 @@ def run_round(client, suffix):
             report(f"committed {name}")
         except Rollback:
             report(f"rolled-back {name}")
-        except ValueError as error:
+        except FAILURES as error:
             report(f"failed {name} {first_failure(error)}")
             is_clean = False
             time.sleep(0.1)
@@ -206,8 +242,23 @@ def connect_and_work(connect, url, worker):
     work(connect(url), worker)
 
 
+async def work_in_tasks(urls):
+    """Each thread only submits its worker's transactions to this loop, and reports them."""
+    loop = asyncio.get_running_loop()
+    clients = [AsyncAlchemy(url, loop) for url in urls]
+    workers = zip(itertools.cycle(clients), range(WORKERS))
+    with ThreadPoolExecutor(WORKERS) as pool:
+        running = [loop.run_in_executor(pool, work, *worker) for worker in workers]
+        await asyncio.wait(running)
+    for client in clients:
+        await client.engine.dispose()
+    await asyncio.gather(*running)
+
+
 def main(mode, *urls):
-    if mode == "sqlalchemy-threads":
+    if mode == "sqlalchemy-async":
+        asyncio.run(work_in_tasks(urls))
+    elif mode == "sqlalchemy-threads":
         # One engine for the process: a second one would be a second connection.
         with ThreadPoolExecutor(WORKERS) as pool:
             list(pool.map(work, itertools.repeat(Alchemy(urls[0])), range(WORKERS)))

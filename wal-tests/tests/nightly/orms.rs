@@ -49,6 +49,11 @@ fn sqlalchemy_threads_share_one_connection() {
 }
 
 #[test]
+fn sqlalchemy_async_transactions_work() {
+    run_python("sqlalchemy-async");
+}
+
+#[test]
 fn gorm_transactions_work() {
     let setup = Setup::new("gorm");
     let Some(project) = setup.go(&sources("gorm")) else {
