@@ -67,7 +67,14 @@ fn compose_services_form_a_cluster() {
             arguments: words.map(str::to_owned).collect(),
         }
     };
-    let containers: Vec<Container> = services.iter().map(container).collect();
+    let nodes = services.iter().filter(|(name, _)| *name != "haproxy");
+    let containers: Vec<Container> = nodes.map(container).collect();
     assert_eq!(containers.len(), 3);
+    for container in &containers {
+        let variable = format!("WALLABY_{}", container.name.to_uppercase());
+        let backend = services["haproxy"]["environment"][&variable].as_str();
+        let flag = format!("--http-adv-addr {} ", backend.unwrap());
+        assert!(container.arguments.join(" ").contains(&flag), "{variable}");
+    }
     start(&containers);
 }

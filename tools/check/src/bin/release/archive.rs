@@ -27,6 +27,7 @@ pub(crate) fn pack(
         (&pages.manual, "man"),
         (&pages.completions, "completions"),
         (&source("tools/packaging/container"), "container"),
+        (&source("tools/packaging/haproxy"), "haproxy"),
         (&chart, "helm/wallaby"),
         (&chart.join("templates"), "helm/wallaby/templates"),
     ] {
