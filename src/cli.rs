@@ -121,6 +121,7 @@ fn run_command(line: CommandLine, arguments: &[OsString]) -> ExitCode {
         Command::ManPages { directory } => exit_status(completions::write_man_pages(&directory)),
         Command::Members(flags) => exit_status(wallaby_client::members::run(&flags)),
         Command::Mount(flags) => mount::run(flags).unwrap_or_else(|error| exit_status(Err(error))),
+        Command::Ping(flags) => exit_status(wallaby_client::ping::run(&flags)),
         Command::Restore(flags) => exit_status(wallaby_client::restore::run(&flags)),
         Command::Scrub(flags) => exit_status(wallaby_client::scrub::run(&flags)),
         Command::Serve(flags) if flags.version => exit_status(version::run()),

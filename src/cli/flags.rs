@@ -105,6 +105,8 @@ pub(crate) enum Command {
     Members(wallaby_client::members::MembersFlags),
     /// Mount the database as a file for unmodified SQLite programs.
     Mount(MountFlags),
+    /// Check that a node responds, without a login and whether or not it has a leader.
+    Ping(wallaby_client::ping::PingFlags),
     /// Recover the databases that have lost their quorum, from the surviving nodes and the archive.
     Recover(wallaby_client::recover::RecoverFlags),
     /// Restore the database from a backup, or from an archive at a point in time.

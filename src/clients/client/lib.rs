@@ -23,6 +23,7 @@ pub mod init;
 pub mod leader;
 pub mod members;
 pub mod output;
+pub mod ping;
 mod prompt;
 pub mod recover;
 mod relay;

@@ -12,7 +12,7 @@ use wal_tests::process::{binary, run};
 use wal_tests::scratch;
 
 /// A command line that succeeds, and a JSON pointer into its last result. They run in this order.
-const EXAMPLES: [(&str, &str); 55] = [
+const EXAMPLES: [(&str, &str); 56] = [
     ("version", "/formats/protocol"),
     ("serve -version", "/sqlite"),
     ("help cluster", "/title"),
@@ -69,6 +69,7 @@ const EXAMPLES: [(&str, &str); 55] = [
     ("database configure acme -block-writes", "/block_writes"),
     ("database restore acme -at NOW", "/undo/position"),
     ("archive rename -cluster-name shop ARCHIVE", "/cluster_name"),
+    ("ping", "/responds"),
     ("scrub", "/intact"),
     ("top", "/missing_nodes"),
     ("token create acme", "/jwt"),

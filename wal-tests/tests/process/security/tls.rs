@@ -77,6 +77,28 @@ fn serves_both_tls_and_http_versions() {
     cluster.assert_healthy_logs();
 }
 
+/// The health check of the container image knows neither the node's CA nor that it uses TLS.
+#[test]
+fn ping_needs_only_a_running_node() {
+    let authority = CertificateAuthority::new("authority");
+    let files = Files::new(&authority);
+    let mut cluster = node(&files.flags(), &authority.client(&[], None));
+    let address = cluster.address(0).to_owned();
+    let pings = || {
+        ["http", "https"].map(|scheme| {
+            let host = format!("{scheme}://{address}");
+            wal_tests::process::run(&["ping", "-host", &host])
+                .status
+                .success()
+        })
+    };
+    assert_eq!(pings(), [true; 2]);
+    cluster.assert_healthy_logs();
+    cluster.while_paused(0, |_| assert_eq!(pings(), [false; 2]));
+    cluster.kill(0);
+    assert_eq!(pings(), [false; 2]);
+}
+
 #[test]
 fn expiry_shows_in_the_log_and_the_metrics() {
     let authority = CertificateAuthority::new("authority");
