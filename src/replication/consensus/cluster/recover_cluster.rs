@@ -28,8 +28,8 @@
 //! `add_member`), and normal majorities apply. The cluster serves nothing until every listed voter
 //! is running, so a node that cannot be started must not be listed.
 //!
-//! A node that is listed alone applies its whole log first. Any member that copies its database
-//! then has every entry, so normal majorities apply from the start.
+//! If the other members join without a log, the one node that has a log applies all of it first.
+//! Any member that copies its database then has every entry, so normal majorities apply.
 //!
 //! Raft ids are never reused, and only a node without its log gets a new one. Each listed name must
 //! identify exactly one node in the local log. Any other node can join after the recovery.
@@ -95,7 +95,7 @@ pub async fn recover_from_peers_file(
         return Err(invalid(RecoveryError::LostLog));
     }
     let from = DatabaseConfig {
-        is_salvaged: is_alone,
+        is_salvaged: !recovery.joining.is_empty(),
         ..options.clone()
     };
     let recovered = blocking(move || recover_files(&from, cluster, identity, is_alone)).await;

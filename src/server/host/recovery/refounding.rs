@@ -11,7 +11,8 @@
 //!
 //! An interruption before step 3 leaves a cluster that still needs a recovery, and that still has
 //! every copy. After step 3, the recovery completes without the operator. The founder needs a
-//! majority like any other voter, so it does no harm if it is given up for lost and then returns.
+//! majority of the surviving voters, so it cannot write alone if it is given up for lost and then
+//! returns, unless it was the only one.
 //!
 //! A node acts only at its start, before it runs Raft. The file `recovery.json` carries an
 //! [`Order`] across the restart, and `recovery.archive` has the download.

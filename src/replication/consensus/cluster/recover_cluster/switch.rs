@@ -119,7 +119,7 @@ pub(super) fn cluster_before(
 ) -> Result<Option<ClusterId>, Error> {
     let done = Switch::read(dir, DONE)?;
     let unused = done.filter(|done| {
-        done.membership.get_joint_config().len() > 1
+        done.membership.voter_ids().count() > 1
             && membership == Some(&done.membership)
             && last == done.last
     });
