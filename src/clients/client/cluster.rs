@@ -135,11 +135,6 @@ impl Cluster {
         self.connection.is_responding(&self.node())
     }
 
-    /// Sends a request to [`Self::node`] alone, and ignores the response's body.
-    pub(crate) fn attempt(&self, request: &Request) -> Result<Attempt<()>, ClientError> {
-        self.connection.attempt(&self.node(), request, |_| Ok(()))
-    }
-
     /// Closes all connections, and sends the next request to the next node first.
     pub(crate) fn leave_node(&self) {
         self.connection.close_all();

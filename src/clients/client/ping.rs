@@ -1,23 +1,25 @@
 //! `wallaby ping`: a liveness probe for containers, which have neither curl nor a password.
 
 use serde_json::json;
+use ureq::Agent;
 use ureq::http::Method;
 
-use crate::cluster::Cluster;
-use crate::cluster_flags::ClusterFlags;
-use crate::connection::Attempt;
-use crate::error::{ClientError, ConnectionError};
+use crate::address;
+use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
+use crate::error::{ClientError, ConnectionError, UsageError};
 use crate::output::report;
 use crate::request::{Content, Request};
+use crate::tls::Tls;
 
 /// The flags of `wallaby ping`.
 #[derive(clap::Args)]
 pub struct PingFlags {
-    /// The node, as HOST:PORT or a URL.
+    /// The node, as HOST:PORT or a URL. Of a list, only the first counts.
     #[arg(
         long,
         env = "WALLABY_HOST",
         hide_env_values = true,
+        value_name = "HOST",
         default_value = "localhost:4001"
     )]
     host: String,
@@ -28,16 +30,21 @@ pub struct PingFlags {
 /// # Errors
 /// The connection is refused, or nothing arrives on it.
 pub fn run(flags: &PingFlags) -> Result<(), ClientError> {
-    let cluster = Cluster::for_admin(&ClusterFlags {
-        host: vec![flags.host.clone()],
-        ..ClusterFlags::default()
-    })?;
+    let (node, _) = address::parse_host(flags.host.split(',').next().unwrap_or_default())?;
+    // Docker passes its own HTTP_PROXY to containers, and the proxy's response would prove nothing.
+    let config = Agent::config_builder()
+        .proxy(None)
+        .http_status_as_error(false)
+        .timeout_connect(Some(CONNECT_TIMEOUT));
+    let tls = Tls::new("--ca-cert", None).map_err(UsageError::CaFile)?;
+    let connection = Connection::new(config.build(), tls, Vec::new());
     // No node asks for a login with this method, so none logs a rejected one.
     let request = Request::new(Method::OPTIONS, "/", Content::Empty)?;
-    if let Attempt::NotSent(error) | Attempt::Interrupted(error) = cluster.attempt(&request)?
+    if let Attempt::NotSent(error) | Attempt::Interrupted(error) =
+        connection.attempt(&node, &request, |_| Ok(()))?
         && !is_response(&error)
     {
-        return Err(ClientError::Unreachable(vec![(cluster.node(), error)]));
+        return Err(ClientError::Unreachable(vec![(node, error)]));
     }
     report("The node responds.", &json!({ "responds": true }));
     Ok(())
