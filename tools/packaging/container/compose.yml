@@ -17,6 +17,7 @@ services:
   haproxy:
     image: docker.io/library/haproxy:2.6
     environment:
+      WALLABY_FOLLOW_DNS: "yes"
       WALLABY_NODE1: node1:4001
       WALLABY_NODE2: node2:4001
       WALLABY_NODE3: node3:4001

@@ -74,7 +74,7 @@ impl Site {
         cluster.start_all(&Formation::Expect);
         databases::create(cluster.address(0), "acme");
         for name in DATABASES {
-            databases::execute(cluster.address(0), name, "CREATE TABLE t(v TEXT UNIQUE)");
+            databases::execute(cluster.address(0), name, "CREATE TABLE t(v TEXT)");
         }
         Some(Self {
             cluster,
@@ -153,9 +153,10 @@ impl Site {
         println!("{title}");
         let mut errors = Vec::new();
         for (name, database, experience) in experiences {
-            let rows = databases::query(self.cluster.address(1), database, "SELECT v FROM t");
-            let rows =
-                BTreeSet::from_iter(rows.as_array().unwrap().iter().map(|it| it[0].as_str()));
+            let all = databases::query(self.cluster.address(1), database, "SELECT v FROM t");
+            let all = all.as_array().unwrap();
+            let rows = BTreeSet::from_iter(all.iter().map(|it| it[0].as_str()));
+            assert_eq!(rows.len(), all.len(), "{database} has a row twice");
             for row in &experience.acknowledged {
                 assert!(rows.contains(&Some(row)), "{database} has lost {row}");
             }
@@ -312,6 +313,16 @@ fn stock_clients_survive_a_silent_host() {
         let errors = site.observe("A rolling restart", programs(), Site::restart_voters);
         assert_eq!(errors, [""; 0]);
     }
+
+    (0..2).for_each(|node| site.cluster.kill(node));
+    site.cluster.wait("the remedy through HAProxy", |it| {
+        let ready = it.client().get(it.address(2), "/readyz?freshness=8s");
+        let status = run(&["status", "-host", &balancer.address]);
+        let status = String::from_utf8_lossy(&status.stdout).into_owned();
+        let has_remedy =
+            ready.is_ok_and(|it| it.status == 503) && status.contains("wallaby recover");
+        has_remedy.then_some(()).ok_or(status)
+    });
 }
 
 #[test]
