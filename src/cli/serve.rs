@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{timeout, timeout_at};
 
 use wallaby_host::Host;
@@ -15,9 +15,10 @@ use wallaby_ops::{
     Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
     mark_restore_pending, peers_file,
 };
-use wallaby_platform::ServiceState;
+use wallaby_platform::{ServiceState, Signal};
 use wallaby_replica::take_data_dir;
 use wallaby_sql::STACK_BYTES;
+use wallaby_transport::FileWatcher;
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
@@ -103,6 +104,8 @@ fn divide_descriptors(host: &mut wallaby_host::HostConfig, connections_max: &mut
 
 /// Runs a node until SIGTERM or SIGINT, or until it goes out of service.
 pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
+    // The handler needs the runtime. A file that changes before then is reloaded anyway.
+    wallaby_platform::ignore_signal(Signal::HUP);
     wallaby_platform::prepare_for_many_threads();
     // Archives and backups in a directory hold all data, and the key that signs tokens.
     wallaby_platform::make_new_files_private();
@@ -186,6 +189,8 @@ enum Ending {
 /// no supervisor. Returns only if that fails.
 fn restart() -> std::io::Error {
     log_output::flush();
+    // The new program would start without the handler.
+    wallaby_platform::ignore_signal(Signal::HUP);
     // The link also leads to a program whose file an upgrade has replaced, but changes its name.
     let program = std::env::current_exe().ok().filter(|file| file.exists());
     let mut command =
@@ -277,6 +282,8 @@ async fn serve(
     discovery: Option<Discovery>,
     stores: Stores,
 ) -> Result<Ending, ServeError> {
+    // The task ends with the runtime.
+    tokio::spawn(reload_on_signal(handle(SignalKind::hangup())?));
     // Bind first, so that there is nothing to undo if the port is in use.
     let listener = TcpListener::bind(&config.http_addr)
         .await
@@ -384,14 +391,25 @@ fn notify_systemd(state: ServiceState) {
     }
 }
 
+fn handle(kind: SignalKind) -> Result<unix::Signal, ServeError> {
+    let what = "cannot install the signal handlers";
+    unix::signal(kind).map_err(|source| ServeError::System { what, source })
+}
+
+async fn reload_on_signal(mut hangups: unix::Signal) {
+    while hangups.recv().await.is_some() {
+        tracing::info!(
+            "received SIGHUP; reloading any users file and certificates; other settings need a \
+             restart"
+        );
+        FileWatcher::reload_all();
+    }
+}
+
 /// Installs the signal handlers, and returns a future that names the first SIGTERM or SIGINT.
 fn stop_signal() -> Result<impl Future<Output = &'static str> + Send + 'static, ServeError> {
-    let failed = |source| ServeError::System {
-        what: "cannot install the signal handlers",
-        source,
-    };
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = handle(SignalKind::terminate())?;
+    let mut interrupt = handle(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => "SIGTERM",

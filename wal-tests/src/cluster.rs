@@ -220,10 +220,17 @@ impl ProcessCluster {
     ///
     /// If the node is not running.
     pub fn terminate(&mut self, node: usize) {
+        self.signal(node, Signal::TERM);
+    }
+
+    /// Sends a signal to a node.
+    ///
+    /// # Panics
+    ///
+    /// If the node is not running.
+    pub fn signal(&self, node: usize, signal: Signal) {
         let process = self.nodes[node].process.as_ref();
-        process
-            .expect("the node is not running")
-            .signal(Signal::TERM);
+        process.expect("the node is not running").signal(signal);
     }
 
     /// Kills a node with SIGKILL.

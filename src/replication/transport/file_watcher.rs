@@ -3,6 +3,10 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// How many reloads have been requested. A signal requests them, so they concern the whole process.
+static RELOADS: AtomicU64 = AtomicU64::new(0);
 
 /// A file's inode, size and ctime (seconds and nanoseconds), or `None` if `stat` fails.
 type Version = Option<(u64, u64, i64, i64)>;
@@ -11,6 +15,7 @@ type Version = Option<(u64, u64, i64, i64)>;
 #[derive(Debug)]
 pub struct FileWatcher {
     files: Vec<(PathBuf, Version)>,
+    reloads: u64,
 }
 
 impl FileWatcher {
@@ -20,12 +25,19 @@ impl FileWatcher {
         let with_version = |path: &Path| (path.to_owned(), version(path));
         Self {
             files: paths.into_iter().map(with_version).collect(),
+            reloads: RELOADS.load(Ordering::Relaxed),
         }
+    }
+
+    /// Makes every watcher of this process report a change at its next poll.
+    pub fn reload_all() {
+        RELOADS.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Whether any file has changed since the previous call, or since creation.
     pub fn have_changed(&mut self) -> bool {
-        let mut changed = false;
+        let reloads = RELOADS.load(Ordering::Relaxed);
+        let mut changed = std::mem::replace(&mut self.reloads, reloads) != reloads;
         for (path, known) in &mut self.files {
             let now = version(path);
             changed |= now != *known;

@@ -37,7 +37,7 @@ use linux as system;
 #[cfg(target_os = "macos")]
 use macos as system;
 
-pub use process_group::{ProcessGroup, ignores_signal, terminate_with_parent};
+pub use process_group::{ProcessGroup, ignore_signal, ignores_signal, terminate_with_parent};
 pub use range_lock::{READ_LOCK, RangeLock, UNLOCK, WRITE_LOCK, lock_range};
 pub use rustix::process::Signal;
 

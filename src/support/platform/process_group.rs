@@ -115,6 +115,12 @@ pub fn terminate_with_parent(command: &mut Command) {
     unsafe { command.pre_exec(prepare) };
 }
 
+/// Ignores a signal until it gets a handler. Unlike a handler, that outlasts `exec`.
+pub fn ignore_signal(signal: Signal) {
+    // SAFETY: this action runs no code.
+    unsafe { libc::signal(signal.as_raw(), libc::SIG_IGN) };
+}
+
 /// Whether this process ignores a signal, as it ignores SIGHUP under `nohup`.
 #[must_use]
 pub fn ignores_signal(signal: Signal) -> bool {

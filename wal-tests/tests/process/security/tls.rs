@@ -1,21 +1,25 @@
 //! HTTPS: TLS versions, ALPN, client certificates and certificate reloading.
 
+use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::process::Command;
 use std::sync::Arc;
 
+use rustix::process::Signal;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig, ServerConnection};
-use serde_json::Value;
+use serde_json::{Value, json};
 use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
 
 use crate::security::raw::{RawResponse, connect, connect_tls, exchange};
+use crate::security::users::{UsersFile, harness_user};
 
 /// Sends a GET request over TLS.
 fn get(address: &str, client: &Arc<ClientConfig>, path: &str) -> std::io::Result<RawResponse> {
@@ -430,4 +434,53 @@ fn commands_use_the_trust_store_of_the_system() {
         .arg("members")
         .env("SSL_CERT_FILE", &files.authority);
     assert_eq!(handshake(&authority.issue("server"), &mut command), Ok(()));
+}
+
+#[test]
+fn sighup_reloads_files_and_never_stops_a_node() {
+    let authority = CertificateAuthority::new("authority");
+    let files = Files::new(&authority);
+    let client = authority.client(&[], None);
+    let entries = json!([harness_user()]);
+    let users = UsersFile::new(&entries);
+    let flags = [
+        &files.flags()[..],
+        &files.node_flags(),
+        &["-auth", users.text()],
+    ]
+    .concat();
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+
+    // A pipe holds the node at the beginning of its start, where it reads the users.
+    std::fs::remove_file(&users.path).unwrap();
+    let created = Command::new("mkfifo").arg(&users.path).status();
+    assert!(created.unwrap().success());
+    cluster.start_node(0);
+    let mut pipe = cluster.wait("the node to open the users file", |_| {
+        let mut options = File::options();
+        let options = options.write(true).custom_flags(libc::O_NONBLOCK);
+        options.open(&users.path).map_err(|error| error.to_string())
+    });
+    cluster.signal(0, Signal::HUP);
+    users.replace(&entries.to_string());
+    pipe.write_all(entries.to_string().as_bytes()).unwrap();
+    drop(pipe);
+    wait_ready(&mut cluster, 0, &client);
+    cluster.wait_log(0, "reloaded the users file");
+
+    // No file has changed since, so only the signal can cause a reload.
+    cluster.signal(0, Signal::HUP);
+    let expected = [
+        ("SIGHUP", 1),
+        ("reloaded the users file", 2),
+        ("reloaded the HTTP certificate", 1),
+        ("reloaded the node certificate", 1),
+    ];
+    cluster.wait("every file to be reloaded", |cluster| {
+        let log = cluster.log_text(0);
+        let found = expected.map(|(text, _)| (text, log.matches(text).count()));
+        (found == expected).then_some(()).ok_or(log)
+    });
+    wait_ready(&mut cluster, 0, &client);
+    assert!(cluster.stop(0).success());
 }
