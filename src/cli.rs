@@ -42,6 +42,7 @@ mod setup;
 mod shared_flags;
 mod store_flags;
 mod stores;
+mod time_zone;
 mod timing_flags;
 mod transaction_flags;
 mod usage_hint;

@@ -5,14 +5,19 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use crate::cli::config::ServeConfig;
+use crate::cli::time_zone::TimeZone;
 use wallaby_http::HttpOptions;
 
-/// The effective value of each flag. Nodes of different releases compare these texts.
-pub(crate) fn of(config: &ServeConfig, http: &HttpOptions) -> BTreeMap<String, String> {
+/// The effective value of each setting. Nodes of different releases compare these texts.
+pub(crate) fn of(
+    config: &ServeConfig,
+    http: &HttpOptions,
+    time_zone: &TimeZone,
+) -> BTreeMap<String, String> {
     let database = &config.host.database;
     let limits = &database.transactions;
     let verifies_clients = http.tls.as_ref().is_some_and(|tls| tls.verifies_clients());
-    let settings: [(&str, &dyn Debug); 18] = [
+    let settings: [(&str, &dyn Debug); 19] = [
         (
             "-archive-keep",
             &config.stores.archive_options.retention.period,
@@ -37,6 +42,7 @@ pub(crate) fn of(config: &ServeConfig, http: &HttpOptions) -> BTreeMap<String, S
         ("-transaction-idle-timeout", &limits.idle_timeout),
         ("-transaction-timeout", &limits.age_max),
         ("-write-queue-tx", &config.queue.transaction),
+        ("the time zone (TZ)", &time_zone.fingerprint()),
     ];
     settings
         .map(|(flag, value)| (flag.to_owned(), format!("{value:?}")))

@@ -26,6 +26,7 @@ use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
 use crate::cli::init::{self, SourceError, SourceInitializer};
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::stores::Stores;
+use crate::cli::time_zone::TimeZone;
 use crate::cli::{allocator, compared_settings, join, log_output, logging};
 
 /// The reason a node failed to start or to shut down cleanly.
@@ -63,6 +64,9 @@ pub(crate) enum ServeError {
     /// The peers file for quorum recovery is unusable.
     #[error(transparent)]
     PeersFile(#[from] PeersFileError),
+    /// SQLite cannot convert a time to the local time zone.
+    #[error("cannot determine the local time; check the variable TZ: {0}")]
+    TimeZone(#[source] rusqlite::Error),
     /// The process in `--die-with-parent` is not, or is no longer, the parent.
     #[error("the parent process {0} has exited")]
     ParentExited(u32),
@@ -113,12 +117,9 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;
     }
-    for IgnoredFlag { flag, reason } in &config.ignored_flags {
-        tracing::warn!(flag, reason, "ignoring a flag");
-    }
-    for (flag, replacement) in &config.deprecated_flags {
-        tracing::warn!("--{flag} is deprecated, and still works; its replacement is {replacement}");
-    }
+    warn_of_old_flags(&config);
+    let time_zone = TimeZone::local().map_err(ServeError::TimeZone)?;
+    time_zone.check_variable();
     let mut http = config.http.load()?;
     divide_descriptors(&mut config.host, &mut http.options.connections_max);
     config.host.database.join_as.clone_from(&http.join_as);
@@ -150,7 +151,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         noted.map_err(|source| ServeError::System { what, source })?;
     }
     config.host.database.extensions = extensions::open(&config.extensions, &config.data_dir)?;
-    config.host.compared_settings = compared_settings::of(&config, &http.options);
+    config.host.compared_settings = compared_settings::of(&config, &http.options, &time_zone);
     config.host.database.traces = http.options.otlp.is_some();
     let what = "cannot start the thread that releases free memory";
     allocator::release_periodically(config.host.memory)
@@ -175,6 +176,15 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
             what: "cannot restart for the recovery; start the node again",
             source: restart(),
         }),
+    }
+}
+
+fn warn_of_old_flags(config: &ServeConfig) {
+    for IgnoredFlag { flag, reason } in &config.ignored_flags {
+        tracing::warn!(flag, reason, "ignoring a flag");
+    }
+    for (flag, replacement) in &config.deprecated_flags {
+        tracing::warn!("--{flag} is deprecated, and still works; its replacement is {replacement}");
     }
 }
 

@@ -359,3 +359,35 @@ fn manual_describes_every_check() {
         );
     }
 }
+
+#[test]
+fn voters_must_have_the_same_local_time() {
+    const NO_DATA: &str = "TZ names no time zone";
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Join, &[]);
+    // Rules need no time zone data.
+    cluster.set_variable("TZ", "CET-1CEST,M3.5.0,M10.5.0/3");
+    cluster.start_all(&Formation::Join);
+    for (zone, differs) in [
+        // Summer time ends an hour earlier.
+        ("CET-1CEST,M3.5.0,M10.5.0/2", true),
+        ("MEZ-1MESZ,M3.5.0,M10.5.0/3", false),
+        ("Etc/UTC", true),
+        ("Europe/Atlantis", true),
+    ] {
+        assert!(!cluster.log_text(2).contains(NO_DATA));
+        assert!(cluster.stop(2).success());
+        cluster.set_variable("TZ", zone);
+        cluster.start_node(2);
+        cluster.wait_ready(2);
+        cluster.wait(zone, |cluster| {
+            let (exit, text) = command(cluster, 2, &["status"]);
+            let is_expected = if differs {
+                text.contains("node3 differs from the voters in the time zone")
+            } else {
+                exit == Some(0)
+            };
+            is_expected.then_some(()).ok_or(text)
+        });
+    }
+    cluster.wait_log(2, NO_DATA);
+}

@@ -126,10 +126,11 @@ pub(super) fn compare_settings(
             );
             (votes || setting.starts_with("-auth")) && counts(value) && all > 0 && 2 * same <= all
         });
-        // The names are part of the protocol, where they have one dash.
+        // The names are part of the protocol, where flags have one dash.
+        let dash = |setting: &str| if setting.starts_with('-') { "-" } else { "" };
         let differing = Vec::from_iter(
             differing
-                .map(|(setting, _)| format!("-{setting}"))
+                .map(|(setting, _)| format!("{}{setting}", dash(setting)))
                 .take(NAMES_MAX),
         );
         let cause = if !own.report.has_users && reports().any(|other| other.has_users) {
