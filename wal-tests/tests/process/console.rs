@@ -2,6 +2,7 @@
 //! policy.
 
 pub(crate) mod browser;
+mod cross_site;
 pub(crate) mod overview;
 mod query;
 mod rows;

@@ -23,14 +23,19 @@
 //! over TLS and to loopback. Elsewhere, the proxy must forward `Host`.
 //!
 //! Other clients send neither `Origin` nor `Sec-Fetch-Site`, but neither does a browser in a GET
-//! request of a rebound page over plain HTTP, and the page controls the other headers. The host
-//! check therefore applies to every such request that would get data without a login. For their
-//! other requests, curl and client libraries can use any name that resolves to the node.
+//! request over plain HTTP. If such a request asks for data:
+//!
+//! * The origin check recognizes a browser by `User-Agent`, and takes the origin from `Referer`. A
+//!   foreign page can omit that header, which counts as an unknown origin, but can forge neither of
+//!   them. A header of our own would not do, because the console downloads backups through a link.
+//! * The host check applies to every client that would get the data without a login, because some
+//!   browsers let a rebound page set `User-Agent`. For their other requests, curl and client
+//!   libraries can use any name that resolves to the node.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use http::header::{HOST, HeaderName, ORIGIN};
+use http::header::{HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::uri::Authority;
 use http::{HeaderMap, Method, Request, StatusCode};
 
@@ -65,6 +70,17 @@ pub(crate) struct OriginPolicy {
     own_host: String,
 }
 
+/// What a route responds with.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Content {
+    /// The console, which links from other sites may open.
+    Page,
+    /// Only fixed text, readiness or counters.
+    Harmless,
+    /// Anything else.
+    Data,
+}
+
 /// Why the origin policy rejected a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum OriginError {
@@ -78,20 +94,28 @@ pub(crate) enum OriginError {
     /// The request comes from an origin that is not allowed.
     #[error("cross-origin requests are rejected; allow an origin with --http-allow-origin")]
     Origin,
-    /// `Origin` differs from `Host`, and the browser does not say whether a proxy is the cause.
+    /// The origin differs from `Host`, and the browser does not say whether a proxy is the cause.
     #[error(
-        "the Origin header does not match the Host header (cross-site request protection). Behind \
-         a reverse proxy, forward the Host header with its port (nginx: proxy_set_header Host \
-         $http_host); see `wallaby help proxy`. To allow another site, set --http-allow-origin"
+        "the Referer or Origin header does not match the Host header (cross-site request \
+         protection). Behind a reverse proxy, forward the Host header with its port (nginx: \
+         proxy_set_header Host $http_host); see `wallaby help proxy`. To allow another site, set \
+         --http-allow-origin"
     )]
     HostMismatch,
+    /// A browser does not say where the request comes from. The user may have typed the address.
+    #[error(
+        "the request has a browser's User-Agent but no Referer header, so another site may have \
+         sent it (cross-site request protection). Use the console at /console/, curl or HTTPS. To \
+         allow another site, set --http-allow-origin"
+    )]
+    NoReferer,
 }
 
 impl OriginError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::Host => StatusCode::MISDIRECTED_REQUEST,
-            Self::Origin | Self::HostMismatch => StatusCode::FORBIDDEN,
+            Self::Origin | Self::HostMismatch | Self::NoReferer => StatusCode::FORBIDDEN,
         }
     }
 }
@@ -129,29 +153,52 @@ impl OriginPolicy {
         name.map(str::to_owned)
     }
 
-    /// Applies the host check and the origin check. `is_page` is true if the route is a page that
-    /// links may open. `is_user` is true if the client is authenticated. `is_open_read` returns
-    /// whether this is a GET request over plain HTTP that gets data without a login.
+    /// Applies the host check and the origin check. `is_user` is true if the client is
+    /// authenticated. `is_open` returns whether the route serves plain HTTP without a login.
     pub(crate) fn check<B>(
         &self,
         request: &Request<B>,
-        is_page: bool,
+        content: Content,
         is_user: bool,
-        is_open_read: impl FnOnce() -> bool,
+        is_open: impl FnOnce() -> bool,
     ) -> Result<(), OriginError> {
         let headers = request.headers();
-        let is_browser = headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE);
+        let is_page = content == Content::Page;
+        let is_marked = headers.contains_key(ORIGIN) || headers.contains_key(FETCH_SITE);
+        let is_read = content == Content::Data && request.method() == Method::GET;
         if !is_page
             && !is_user
-            && (is_browser || self.is_loopback || is_open_read())
+            && (is_marked || self.is_loopback || (is_read && is_open()))
             && !self.is_allowed_host(request)
         {
             return Err(OriginError::Host);
         }
-        if is_browser {
-            self.check_origin(request, is_page)?;
+        if is_marked {
+            self.check_origin(request, is_page)
+        } else if is_read && is_browser(headers) {
+            self.check_referer(request)
+        } else {
+            Ok(())
         }
-        Ok(())
+    }
+
+    fn allows(&self, origin: &str) -> bool {
+        let allowed = self.allow_origin.as_deref();
+        allowed == Some(ANY) || allowed == Some(origin)
+    }
+
+    fn check_referer<B>(&self, request: &Request<B>) -> Result<(), OriginError> {
+        let referer = text(request.headers(), &REFERER);
+        // The third slash begins the path.
+        let path = referer.match_indices('/').nth(2);
+        let origin = path.map_or(referer, |(start, _)| &referer[..start]);
+        if self.allows(origin) || is_same_origin(origin, request_authority(request)) {
+            Ok(())
+        } else if origin.is_empty() {
+            Err(OriginError::NoReferer)
+        } else {
+            Err(OriginError::HostMismatch)
+        }
     }
 
     /// Whether every host that the request names is allowed.
@@ -189,10 +236,9 @@ impl OriginPolicy {
             .iter()
             .map(|origin| origin.to_str().unwrap_or_default())
             .collect();
-        let allowed = self.allow_origin.as_deref();
         let is_page_read = is_page && request.method() == Method::GET;
         let is_accepted = match (&origins[..], text(headers, &FETCH_SITE)) {
-            ([origin], _) if allowed == Some(ANY) || allowed == Some(*origin) => true,
+            ([origin], _) if self.allows(origin) => true,
             ([origin], "" | "none") if is_same_origin(origin, request_authority(request)) => true,
             ([origin], "same-origin") => origin.contains("://"),
             // The console's scripts are public, and must load in order to display the error.
@@ -204,6 +250,12 @@ impl OriginPolicy {
         };
         is_accepted.then_some(()).ok_or(OriginError::Origin)
     }
+}
+
+/// Every browser says "Gecko" or "like Gecko". PowerShell and many probes only say "Mozilla".
+fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT);
+    agent.is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))
 }
 
 /// Whether the name is one that an attacker cannot register in the public DNS.
@@ -262,7 +314,7 @@ mod tests {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        origins.check(&request.body(()).unwrap(), false, false, || false)
+        origins.check(&request.body(()).unwrap(), Content::Data, false, || false)
     }
 
     const HOST_REJECTED: Result<(), OriginError> = Err(OriginError::Host);
@@ -343,10 +395,10 @@ mod tests {
                 .body(())
                 .unwrap()
         };
-        let check = |method, is_page| origins.check(&request(method), is_page, false, || false);
-        assert_eq!(check("GET", true), Ok(()));
-        assert_eq!(check("GET", false), ORIGIN_REJECTED);
-        assert_eq!(check("POST", true), ORIGIN_REJECTED);
+        let check = |method, content| origins.check(&request(method), content, false, || false);
+        assert_eq!(check("GET", Content::Page), Ok(()));
+        assert_eq!(check("GET", Content::Data), ORIGIN_REJECTED);
+        assert_eq!(check("POST", Content::Page), ORIGIN_REJECTED);
     }
 
     #[test]
@@ -355,10 +407,16 @@ mod tests {
         let request = Request::builder().uri("/console/main.js");
         let request = request.header("host", "db.example").body(()).unwrap();
         assert_eq!(
-            origins.check(&request, false, false, || false),
+            origins.check(&request, Content::Data, false, || false),
             HOST_REJECTED
         );
-        assert_eq!(origins.check(&request, false, true, || true), Ok(()));
-        assert_eq!(origins.check(&request, true, false, || true), Ok(()));
+        assert_eq!(
+            origins.check(&request, Content::Data, true, || true),
+            Ok(())
+        );
+        assert_eq!(
+            origins.check(&request, Content::Page, false, || true),
+            Ok(())
+        );
     }
 }

@@ -56,7 +56,8 @@ pub(crate) async fn console(
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (REFERRER_POLICY, "no-referrer"),
+        // Over plain HTTP, only `Referer` shows that a GET request comes from the console.
+        (REFERRER_POLICY, "same-origin"),
         // An upgrade of the node changes the scripts.
         (CACHE_CONTROL, "no-cache"),
     ] {

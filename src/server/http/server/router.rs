@@ -31,7 +31,7 @@ use wallaby_runtime::requests::RequestError;
 
 use crate::auth::bearer;
 use crate::auth::error::AuthError;
-use crate::auth::origin::OriginError;
+use crate::auth::origin::{Content, OriginError};
 use crate::console::{user, web};
 use crate::handlers::{
     active_requests, archive, backup, changes, databases, download_snapshot, init, leader, load,
@@ -510,22 +510,17 @@ fn route_request(
     (path, route): (Result<String, ParameterError>, Option<&'static Route>),
     client: &Client,
 ) -> Result<Routed, Unrouted> {
-    let is_page = route.is_some_and(Route::is_page);
+    let content = route.map_or(Content::Harmless, Route::content);
     let has_open_databases =
         || !matches!(server.host.users().databases(None), UserDatabases::Default);
-    let is_open_read = || {
-        request.method() == Method::GET
-            && server.options.tls.is_none()
-            && route.is_some_and(|route| {
-                route.reveals_data() && (route.permits(client) || has_open_databases())
-            })
+    let is_open = || {
+        server.options.tls.is_none()
+            && (route.is_some_and(|route| route.permits(client)) || has_open_databases())
     };
     let is_user = client.user().is_some();
     // The node that forwards a request has checked it against its own host names.
     if forward::forwarded_for(request).is_none() {
-        server
-            .origins
-            .check(request, is_page, is_user, is_open_read)?;
+        server.origins.check(request, content, is_user, is_open)?;
     }
     if request.method() == Method::OPTIONS {
         return Err(Unrouted::Preflight);

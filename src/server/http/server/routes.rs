@@ -10,6 +10,7 @@ use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
 use wallaby_sql::RequestKind;
 
+use crate::auth::origin::Content;
 use crate::hrana::api::Api;
 
 /// One entry of the routing table.
@@ -210,21 +211,18 @@ impl Route {
             || (is_discovery && client.is_limited() && client.permits(&[Permission::Query]))
     }
 
-    /// Whether the route is a page that users open through a link.
-    pub(crate) fn is_page(&self) -> bool {
-        matches!(self.endpoint, Endpoint::Console | Endpoint::Root)
-    }
-
-    /// Whether a response can have more than fixed text, readiness and counters.
-    pub(crate) fn reveals_data(&self) -> bool {
-        !matches!(
-            self.endpoint,
-            Endpoint::Metrics
-                | Endpoint::OpenApi
-                | Endpoint::Probe
-                | Endpoint::Ready
-                | Endpoint::Version
-        )
+    /// What a page of another site could get from the route.
+    pub(crate) fn content(&self) -> Content {
+        match self.endpoint {
+            Endpoint::Console | Endpoint::Root => Content::Page,
+            Endpoint::Licenses
+            | Endpoint::Metrics
+            | Endpoint::OpenApi
+            | Endpoint::Probe
+            | Endpoint::Ready
+            | Endpoint::Version => Content::Harmless,
+            _ => Content::Data,
+        }
     }
 
     /// Whether the handler reads the request body.

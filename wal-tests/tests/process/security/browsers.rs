@@ -152,3 +152,44 @@ fn allowed_origin_is_served() {
         cluster.assert_healthy_logs();
     }
 }
+
+#[test]
+fn browser_without_fetch_metadata_needs_a_referer() {
+    let flags = ["-http-allow-origin", "http://app.internal"];
+    let cluster = ProcessCluster::start(1, &Formation::Join, &flags);
+    let status = |path: &str, agent: &str, referer: &str| {
+        let agent = format!("User-Agent: {agent}");
+        let referer = format!("Referer: {referer}");
+        let mut headers = vec!["Host: db1.internal:4001", &agent];
+        headers.extend((!referer.ends_with(' ')).then_some(referer.as_str()));
+        send(cluster.address(0), &format!("GET {path}"), &headers).status
+    };
+    let read = "/db/query?q=SELECT+1";
+    for client in [
+        "curl/8.5.0",
+        "Go-http-client/1.1",
+        "Mozilla/5.0 (Windows NT 10.0; Microsoft Windows 10.0.22631; en-US) PowerShell/7.4.0",
+        "Mozilla/5.0 (Windows NT; Windows NT 10.0; en-US) WindowsPowerShell/5.1.22621.2506",
+    ] {
+        assert_eq!(status(read, client, ""), 200, "{client}");
+    }
+    for browser in [
+        "Mozilla/5.0 (X11; Linux x86_64; rv:128.0) Gecko/20100101 Firefox/128.0",
+        "Mozilla/5.0 (Macintosh) AppleWebKit/605.1.15 (KHTML, like Gecko) Safari/605.1.15",
+    ] {
+        for (referer, expected) in [
+            ("http://db1.internal:4001/console/?database=a", 200),
+            ("http://app.internal/", 200),
+            ("", 403),
+            ("http://db1.internal/", 403),
+            ("http://app.internal.evil.example/", 403),
+            ("http://evil.example/http://db1.internal:4001/", 403),
+        ] {
+            assert_eq!(status(read, browser, referer), expected, "{referer}");
+            // Health probes imitate browsers, and any site may link to the console.
+            for path in ["/readyz", "/health", "/metrics", "/console/"] {
+                assert_eq!(status(path, browser, referer), 200, "{path} {referer}");
+            }
+        }
+    }
+}
