@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
@@ -142,13 +143,20 @@ fn last_commit(response: &Response<Body>) -> Option<(u64, String)> {
     Some((index, header("X-Wallaby-Changes-Position")?.to_owned()))
 }
 
-/// Writes the response body to a file and syncs it. The errors are those of `transfer::copy`.
+/// Writes the body to a private file and syncs it. The errors are those of `transfer::copy`.
 fn write(
     path: &Path,
     bar: &ProgressBar,
     response: Response<Body>,
 ) -> Result<io::Result<u64>, ureq::Error> {
-    let mut file = match File::create(path) {
+    // A leftover would keep its mode, or be a link. If it cannot be removed, the creation fails.
+    let _ = fs::remove_file(path);
+    let mut file = match File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+    {
         Ok(file) => file,
         Err(error) => return Ok(Err(error)),
     };

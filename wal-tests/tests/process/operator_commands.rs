@@ -1,5 +1,7 @@
 //! The operator commands `wallaby status`, `backup`, `restore`, `leader` and `members`.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Output;
 
 use serde_json::{Value, json};
@@ -66,6 +68,43 @@ fn status_command_names_unreachable_node() {
     let members = run(&["members", "-host", &hosts, "-json"]);
     let members: Value = serde_json::from_str(&expect_success(&members)).unwrap();
     assert_eq!(members.as_array().unwrap().len(), 3, "{members}");
+}
+
+#[test]
+fn files_with_data_are_private() {
+    let dir = scratch::on_disk();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let archive = format!("file://{}", path("archive"));
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &["-archive", &archive]);
+    let client = cluster.client();
+    let created = client.execute_sql(cluster.address(0), "CREATE TABLE t(a)");
+    let _ = created.expect_success();
+    for name in ["replaced", "resumed.part", "overwritten"] {
+        fs::write(path(name), "old").unwrap();
+        fs::set_permissions(path(name), Permissions::from_mode(0o644)).unwrap();
+    }
+    let mut public = Vec::new();
+    for (name, words) in [
+        ("new", &["backup", "FILE"][..]),
+        ("replaced", &["backup", "-sql", "-replace", "FILE"]),
+        ("resumed", &["backup", "FILE"]),
+        ("saved", &["shell", ".backup FILE"]),
+        ("dumped", &["shell", ".once FILE", ".dump"]),
+        ("overwritten", &["shell", ".output FILE", "SELECT 1"]),
+        ("restored", &["restore", "-output", "FILE"]),
+    ] {
+        let words = Vec::from_iter(words.iter().map(|word| word.replace("FILE", &path(name))));
+        let words = Vec::from_iter(words.iter().map(String::as_str));
+        // The archive may still be empty.
+        cluster.wait(name, |cluster| {
+            let output = run_command(cluster, 0, words[0], &words[1..]);
+            let is_written = output.status.success();
+            is_written.then_some(()).ok_or(output_text(&output))
+        });
+        let mode = fs::metadata(path(name)).unwrap().permissions().mode();
+        public.extend((mode & 0o777 != 0o600).then_some(name));
+    }
+    assert_eq!(public, [""; 0]);
 }
 
 #[test]

@@ -1,13 +1,18 @@
 //! The file of `.output` or `.once`. Its old content is kept until there is output to replace it,
 //! so that a failed `.dump` does not destroy an older dump.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::cluster::Cluster;
 use crate::error::ClientError;
+use crate::output::warn;
 use crate::transfer;
+
+/// The output is data, so only the owner may read it.
+const MODE: u32 = 0o600;
 
 /// An open output file.
 pub(super) struct OutputFile {
@@ -27,6 +32,7 @@ impl OutputFile {
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(MODE)
             .open(path)?;
         Ok(Self {
             path: path.to_owned(),
@@ -40,6 +46,13 @@ impl OutputFile {
     /// Appends to the output.
     pub(super) fn append(&mut self, mut content: impl Read) -> Result<(), ClientError> {
         if std::mem::take(&mut self.is_untouched) {
+            // The file may belong to another user, or its file system may have no modes.
+            if let Err(error) = self.file.set_permissions(Permissions::from_mode(MODE)) {
+                let path = self.path.display();
+                warn(format_args!(
+                    "other users may be able to read {path}: {error}"
+                ));
+            }
             self.file
                 .set_len(0)
                 .map_err(ClientError::file(&self.path))?;
