@@ -39,7 +39,12 @@ impl MisdirectedDial {
         let is_leader = hello.role == DialerRole::Leader;
         let is_predecessor = verdict == HelloVerdict::ClusterReplaced;
         let expects_other = hello.expected? != own_node && hello.role >= DialerRole::Voter;
-        (expects_other || (is_predecessor && is_leader)).then_some(Self {
+        let is_misdirected = if is_predecessor {
+            is_leader
+        } else {
+            expects_other
+        };
+        is_misdirected.then_some(Self {
             cluster: hello.cluster?,
             addr,
             is_leader,

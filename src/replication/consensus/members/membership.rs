@@ -607,6 +607,9 @@ impl Membership {
                         let reason = "a --join node is not part of the recovered cluster";
                         return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
                     }
+                    if is_replaced {
+                        return health.fail_permanently(REPLACED.to_owned());
+                    }
                     let error = other_cluster(mine, theirs).to_string();
                     let is_alone = config.nodes().map(|(id, _)| *id).eq([self.raft_id()]);
                     return health.fail_permanently(if is_alone {
@@ -695,10 +698,14 @@ impl GreetingReplies {
 fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     Error::Configuration(format!(
         "this node belongs to cluster {mine}, but the --join addresses belong to cluster {theirs}; \
-         start it without --join, or with an empty data directory to move it"
+         start it with an empty data directory to move it. Start it without --join only if no \
+         recovery has replaced its cluster"
     ))
 }
 
+const REPLACED: &str = "a recovery has replaced this node's cluster, so its data must not be \
+    served again. To rejoin, move everything but `databases` out of the data directory, and start \
+    the node with the same flags";
 /// Why a node that awaits `wallaby init` does not serve.
 const AWAITS_INIT: &str = "this node has no data, and waits for its cluster. If the cluster \
     is new, run `wallaby init`; if it was lost, run `wallaby init --recover`";

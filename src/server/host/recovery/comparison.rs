@@ -36,8 +36,9 @@ pub(crate) struct Choice<'a> {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error(
-        "no copy is reachable; start a node that has one. Before you delete the database instead, \
-         look for rescued copies; see `wallaby help files`"
+        "no copy is reachable; start a node that has one. If you have named it in --lost, first \
+         move everything but `databases` out of its data directory. Before you delete the \
+         database instead, look for rescued copies; see `wallaby help files`"
     )]
     NoCopy,
     #[error("--from names no copy of this database")]

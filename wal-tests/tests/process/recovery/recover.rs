@@ -211,6 +211,12 @@ fn archive_that_continues_the_survivor_is_the_source() {
     expect_rows(&mut cluster, "late", &[7]);
     expect_rows(&mut cluster, "acme", &[1, 2]);
     archive.extend(&mut cluster, 3);
+
+    // An old node without a quorum is no second cluster, and is not told to become one.
+    cluster.start_node(2);
+    assert!(!cluster.wait_end(2).success());
+    assert_contains(&cluster.log_text(2), "a recovery has replaced");
+    assert!(!cluster.log_text(2).contains("without --join"));
     replace(&mut cluster, &[2]);
     archive.run(&["verify"]).unwrap();
 }
