@@ -69,7 +69,10 @@ pub fn run(flags: &RecoverFlags) -> Result<(), ClientError> {
         let mut failed = Vec::from_iter(impossible.map(|it| it.name.clone()));
         // No other database can be recovered without the default one.
         if failed.len() < plan.databases.len() && !failed.iter().any(|name| name == DEFAULT) {
-            confirm(flags.yes, WARNING)?;
+            confirm(
+                flags.yes,
+                if flags.lost.is_empty() { PLAN } else { WARNING },
+            )?;
             failed.extend(flags.perform(&cluster, &plan)?);
         }
         if !failed.is_empty() {
@@ -180,7 +183,10 @@ impl RecoverFlags {
         loop {
             let awaited = match send(cluster, &request) {
                 Ok(plan) if !plan.unexplained.is_empty() => {
-                    format!("node {} does not respond", plan.unexplained.join(", node "))
+                    format!(
+                        "node {} does not respond; if it has stopped, start it or add it to --lost",
+                        plan.unexplained.join(", node ")
+                    )
                 }
                 Ok(plan) if !plan.databases.is_empty() => {
                     return Err(ClientError::RecoveryCancelled);
@@ -274,10 +280,11 @@ fn row(database: &str, copy: &CopyPlan) -> [String; 5] {
 const DEFAULT: &str = "default";
 const CATALOG: &str = "_catalog";
 const LOSS: &str = "Later commits that only the lost nodes or the lost logs had are lost.";
+const PLAN: &str = "The databases will be recovered as shown.";
 const WARNING: &str = "The lost nodes must never run again with their data.";
 const INTACT: &str = "Every database has a quorum, and none has diverged. Nothing was changed.";
-const DONE: &str = "The databases are recovered. Start any replacement nodes with empty data \
-    directories, and run `wallaby status --wait`.";
+const DONE: &str = "The databases are recovered. If nodes were lost, start new ones with empty \
+    data directories. Then run `wallaby status --wait`.";
 const ROUNDS_MAX: usize = 3;
 /// Twice the number of groups that a cluster founds at once, so that comparisons run meanwhile.
 const RECOVERIES_MAX: usize = 16;

@@ -46,34 +46,41 @@ pub(crate) async fn watch(
         Timer::Health.wait().await;
         if !consensus.known_members().is_empty() {
             check(&consensus, &progress, &endpoint, &health).await;
-        } else if have_most_lost_their_logs(&consensus, &endpoint, &options).await {
-            let cause = "The quorum is lost, because too many voters have lost their logs.";
-            let remedy = "Empty no data directory. Start all nodes, and run `wallaby recover`.";
-            let problem = Problem::critical(cause, remedy);
+        } else if let Some(problem) = rebuild_problem(&consensus, &endpoint, &options).await {
             health.reported.set(Check::Leader, Some(problem));
         }
     }
 }
 
-/// Whether this node awaits a rebuild, and at least half of the nodes that it knows have no data.
-async fn have_most_lost_their_logs(
+/// The problem of a node that awaits a rebuild, if at least half of the nodes that it knows have no
+/// data, or none responds.
+async fn rebuild_problem(
     consensus: &Consensus,
     endpoint: &Endpoint,
     options: &DatabaseConfig,
-) -> bool {
+) -> Option<Problem> {
     let dir = options.data_dir.clone();
-    if blocking(move || rebuild::quarantine(&dir)).await.is_none() {
-        return false;
-    }
+    blocking(move || rebuild::quarantine(&dir)).await?;
     let own = &consensus.member().raft_addr;
     let others = options.join.iter().filter(|addr| *addr != own);
-    let is_empty = others.map(|addr| async move {
-        let applied = call(&endpoint.peer(addr, None), &AppliedIndexRequest, TIMEOUT).await;
-        matches!(applied, Ok(0))
+    let applied = others.map(|addr| async move {
+        call(&endpoint.peer(addr, None), &AppliedIndexRequest, TIMEOUT).await
     });
-    let is_empty = join_all(is_empty).await;
-    let empty = is_empty.iter().filter(|is_empty| **is_empty).count();
-    empty > 0 && 2 * (empty + 1) > is_empty.len()
+    let applied = join_all(applied).await;
+    if applied.iter().all(Result::is_err) {
+        return Some(Problem::critical(
+            "This node has set its data aside, and reaches no node to copy the database from.",
+            "Empty no data directory. Start the other nodes. If they are lost, run `wallaby \
+             recover`.",
+        ));
+    }
+    let empty = applied.iter().filter(|it| matches!(it, Ok(0))).count();
+    (empty > 0 && 2 * (empty + 1) > applied.len()).then(|| {
+        Problem::critical(
+            "The quorum is lost, because too many voters have lost their logs.",
+            "Empty no data directory. Start all nodes, and run `wallaby recover`.",
+        )
+    })
 }
 
 async fn check(

@@ -338,6 +338,13 @@ fn survivor_can_replace_the_founder() {
     cluster.wait_log(0, "recovering the cluster with");
     cluster.kill(0);
     cluster.start_node(1);
+    cluster.wait("the remedy", |it| {
+        let status = printed(&run(&["status", "-host", it.address(1)])).unwrap_err();
+        status
+            .contains("`wallaby recover")
+            .then_some(())
+            .ok_or(status)
+    });
     let lost = "-lost=node1,node3,node4,node5";
     assert_eq!(
         planned_copies(&mut cluster, 1, lost)[0]["index"].as_u64(),
