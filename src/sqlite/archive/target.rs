@@ -115,8 +115,8 @@ fn resolve_time<'a>(
         }
         (Next::End, _) if best.time == time => {}
         (Next::End, _) => warnings.push(format!(
-            "the archive is known to be complete only until {covered}; any commits between then \
-             and {} were not archived and are missing",
+            "the archive is known to be complete only until {covered}; if there were commits \
+             between then and {}, they are missing",
             text(time)
         )),
     }
