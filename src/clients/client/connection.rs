@@ -127,8 +127,11 @@ impl Connection {
             }
             if Instant::now() > next_probe {
                 if !self.is_responding(node) {
+                    // The request may have failed to connect meanwhile, and so was never sent.
+                    let unresponsive = Attempt::Interrupted(ConnectionError::Unresponsive);
+                    let attempt = result.try_recv().unwrap_or(unresponsive);
                     self.close_all();
-                    return Ok(Attempt::Interrupted(ConnectionError::Unresponsive));
+                    return Ok(attempt);
                 }
                 if !request.needs_leader() || self.may_have_leader(node) {
                     led_at = Instant::now();

@@ -352,7 +352,8 @@ fn own_clients_survive_a_silent_host() {
     for words in [
         &["shell", "INSERT INTO t VALUES('last')"][..],
         &["backup", "-database=acme", &backup],
-        &["database", "list"],
+        &["leader", "move"],
+        &["token", "create", "acme"],
         &["members"],
     ] {
         let started = Instant::now();
