@@ -67,7 +67,7 @@ pub struct PerPromise<T> {
 pub enum Verdict {
     /// Recent evidence supports the promise.
     Kept,
-    /// The cluster is configured without redundancy.
+    /// The cluster is configured without redundancy, or without backups.
     NotIntended,
     /// Evidence is missing.
     #[default]

@@ -26,6 +26,7 @@ pub(super) struct Intent {
     /// `--database-replicas`.
     pub(super) replicas: usize,
     pub(super) is_archived: bool,
+    pub(super) has_auto_backup: bool,
 }
 
 /// Accumulates the verdicts on all databases.
@@ -51,11 +52,16 @@ impl<'a> Judge<'a> {
         let promises = &mut health.promises;
         promises[Promise::Available] = Judgement::kept("every database serves reads and writes");
         promises[Promise::Redundant] = Judgement::kept("any one node can be lost");
-        promises[Promise::Recoverable] = Judgement::kept(if intent.is_archived {
-            "the archive lacks at most 10 s of writes"
+        promises[Promise::Recoverable] = if intent.is_archived {
+            Judgement::kept("the archive lacks at most 10 s of writes")
+        } else if intent.has_auto_backup {
+            Judgement::kept("from the last --auto-backup; there is no --archive")
         } else {
-            "a backup can be taken; there is no --archive"
-        });
+            Judgement {
+                verdict: Verdict::NotIntended,
+                reason: "the cluster makes no backups; add --archive URL".to_owned(),
+            }
+        };
         let safe = || Judgement::kept("every database keeps its quorum");
         health.stop = BTreeMap::from_iter(nodes.0.keys().map(|name| (name.clone(), safe())));
         let mut judge = Self {

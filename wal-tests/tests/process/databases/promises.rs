@@ -41,7 +41,7 @@ fn only_the_node_that_is_down_can_be_stopped() {
     let verdicts: Vec<_> = lines.filter_map(|line| line.split(" (").next()).collect();
     assert_eq!(
         verdicts,
-        ["Available: yes", "Redundant: yes", "Recoverable: yes"]
+        ["Available: yes", "Redundant: yes", "Recoverable: none"]
     );
     assert_status(&cluster, &["-stop", "node9", WAIT], 1, &["no member"]);
 

@@ -341,6 +341,6 @@ fn volume_without_holes_is_recoverable_only_with_space_for_two_copies() {
         super::insert_megabytes(&mut cluster, &address, 48);
         super::wait_status(&mut cluster, 0, "MiB for restoring its databases");
         disk.resize(2 * VOLUME_BYTES);
-        super::wait_status(&mut cluster, 0, r#""recoverable":"yes""#);
+        super::wait_status(&mut cluster, 0, r#""recoverable":"none""#);
     }
 }

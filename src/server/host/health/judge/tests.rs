@@ -187,7 +187,7 @@ fn archive_must_have_the_due_commits() {
     for group in [GroupId::DEFAULT, CATALOG, NAMED] {
         assert_table(3, group, &[
             (&[UnarchivedSeconds(1)], HEALTHY),
-            (&[Archived(9), NoArchive], HEALTHY),
+            (&[Archived(9), NoArchive], "yes yes none [123]"),
             (&[Archived(9)], late),
             (&[Archived(9), UnarchivedSeconds(300)], "yes yes no [123] recoverable:1!"),
             (&[Archived(9), Provisional(1), Provisional(2)], early),
@@ -252,6 +252,7 @@ impl Cluster {
                 departed: Vec::new(),
                 replicas: voters.len(),
                 is_archived: true,
+                has_auto_backup: false,
             },
             record: DatabaseRecord {
                 created_at: SystemTime::UNIX_EPOCH,
