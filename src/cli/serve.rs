@@ -22,6 +22,7 @@ use wallaby_transport::FileWatcher;
 
 use crate::cli::config::ServeConfig;
 use crate::cli::extensions::{self, ExtensionsError};
+use crate::cli::greeting::Greeting;
 use crate::cli::http_config::{self, HttpFileError, LoadedHttpConfig};
 use crate::cli::init::{self, SourceError, SourceInitializer};
 use crate::cli::rqlited_flags::IgnoredFlag;
@@ -314,6 +315,8 @@ async fn serve(
         memory_limit_mib = config.host.memory.bytes() >> 20,
         "starting"
     );
+    let has_backups = config.stores.archive.is_some() || config.stores.backup.is_some();
+    let greeting = Greeting::new(&http.options, has_backups);
     let host = Host::open(config.host).await?;
     let database = host.database();
     host.watch_panics();
@@ -352,7 +355,9 @@ async fn serve(
     // The port is bound, so dependent services can connect. Do not wait for the cluster to form:
     // three nodes that are started one after another would deadlock.
     notify_systemd(ServiceState::Ready);
+    let greeting = tokio::spawn(greeting.log_when_ready(database.clone()));
     let served = wallaby_http::serve(host.clone(), listener, options, stop).await;
+    greeting.abort();
     if let Some(webhook) = webhook {
         webhook.stop().await;
     }

@@ -418,7 +418,9 @@ impl Consensus {
                         authorizer.record_event(EventKind::Election, &text);
                     }
                     Some(leader) => {
-                        tracing::info!(leader = self.name_of(leader), term, "leader changed");
+                        // A joining node hears from the leader before it has the members' names.
+                        let leader = self.known_name_of(leader);
+                        tracing::info!(leader, term, "leader changed");
                     }
                     None => tracing::info!(term, "no known leader"),
                 }
@@ -541,10 +543,14 @@ impl Consensus {
 
     /// Returns the name of a member, or the Raft id as text if the node is not a member.
     pub(crate) fn name_of(&self, id: u64) -> String {
+        self.known_name_of(id).unwrap_or_else(|| id.to_string())
+    }
+
+    fn known_name_of(&self, id: u64) -> Option<String> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let member = metrics.membership_config.membership().get_node(&id);
-        member.map_or_else(|| id.to_string(), |member| member.name.clone())
+        member.map(|member| member.name.clone())
     }
 
     /// Returns whether `peer` has recently acknowledged a heartbeat from this node.

@@ -149,3 +149,23 @@ fn slow_request_log_is_json_without_parameters() {
     let sql = record["sql"].as_str().unwrap();
     assert!(sql.starts_with("WITH n(i)") && !sql.contains('\n'), "{sql}");
 }
+
+#[test]
+fn startup_ends_with_the_addresses_and_names_no_raft_id() {
+    let cluster = ProcessCluster::start(2, &Formation::Join, &[]);
+    for node in 0..2 {
+        cluster.wait_log(
+            node,
+            "TLS: off (--http-cert), users: off (--auth), backups: off",
+        );
+        let log = cluster.log_text(node);
+        let console = format!("console: http://{}/console/", cluster.address(node));
+        assert!(
+            log.contains(&format!("node node{} is ready", node + 1)),
+            "{log}"
+        );
+        assert!(log.contains(&console), "{log}");
+        let mut leaders = log.split("leader=\"").skip(1);
+        assert!(leaders.all(|rest| rest.starts_with("node")), "{log}");
+    }
+}
