@@ -102,9 +102,8 @@ pub(super) fn unreachable(
             contact.unwrap_or_default()
         ),
         format!(
-            "Start the node or repair its network; it catches up automatically. If it runs behind \
-             DNAT, as in a container, delete its stale entries with `conntrack -D -p udp` on its \
-             host. If it is lost permanently, {remedy}"
+            "Start the node or repair its network; it catches up automatically. If it is lost \
+             permanently, {remedy}"
         ),
     )
 }
