@@ -91,4 +91,14 @@ fn quickstart_output_matches_the_manual() {
         let output = normalize(&printed(&command, &names, dir));
         assert_eq!(output, expected, "{command}");
     }
+    // The first of the next steps.
+    let existing = rusqlite::Connection::open(dir.join("my.db")).unwrap();
+    existing
+        .execute_batch("CREATE TABLE t AS SELECT 7")
+        .unwrap();
+    let import = "wallaby import my.db >/dev/null 2>&1 && wallaby shell 'SELECT * FROM t'";
+    assert_eq!(
+        printed(&format!("{exported}{import}"), &names, dir).trim(),
+        "7"
+    );
 }
