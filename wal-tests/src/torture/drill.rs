@@ -383,7 +383,7 @@ impl Drill {
             Promise::StopNode => health["stop"][name(*node)]["safe"] == true,
             // An earlier restore may lack the databases that the drill works with.
             Promise::Restore if asked_at < self.populated_at + LOSS_MAX => false,
-            _ if has_faults => health["verdict"] == "yes",
+            _ if has_faults => health["verdict"] == "yes" || health["verdict"] == "none",
             _ => health["status"] == "ok",
         };
         let promised = (0..cluster.size()).filter(is_promised);
