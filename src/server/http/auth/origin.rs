@@ -105,8 +105,8 @@ pub(crate) enum OriginError {
     /// A browser does not say where the request comes from. The user may have typed the address.
     #[error(
         "the request has a browser's User-Agent but no Referer header, so another site may have \
-         sent it (cross-site request protection). Use the console at /console/, curl or HTTPS. To \
-         allow another site, set --http-allow-origin"
+         sent it (cross-site request protection). In a browser, use the console at /console/. In a \
+         program, send another User-Agent. To allow another site, set --http-allow-origin"
     )]
     NoReferer,
 }

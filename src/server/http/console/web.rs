@@ -57,7 +57,16 @@ pub(crate) async fn console(
         (CONTENT_SECURITY_POLICY, POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         // Over plain HTTP, only `Referer` shows that a GET request comes from the console.
-        (REFERRER_POLICY, "same-origin"),
+        (
+            REFERRER_POLICY,
+            if name.is_empty() {
+                "same-origin"
+            } else {
+                "no-referrer"
+            },
+        ),
+        // A foreign page could have the stylesheet request any URL, with this node as `Referer`.
+        (RESOURCE_POLICY, "same-origin"),
         // An upgrade of the node changes the scripts.
         (CACHE_CONTROL, "no-cache"),
     ] {
@@ -167,4 +176,5 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const CONTENT_SECURITY_POLICY: HeaderName = HeaderName::from_static("content-security-policy");
+const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 const REFERRER_POLICY: HeaderName = HeaderName::from_static("referrer-policy");

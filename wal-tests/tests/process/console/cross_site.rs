@@ -55,6 +55,11 @@ fn assert_only_console_reads(it: &mut Console, login: &str) {
     open_foreign_page(it);
     let before = query_count(it);
     let url = json!(format!("http://{}/db/query?q=SELECT+1", it.address));
+    // The console's stylesheet would load a URL from the foreign page's variables as its own.
+    let style = json!(format!("http://{}/console/style.css", it.address));
+    it.run(&format!(
+        "fetch({style}, {{ mode: 'no-cors' }}).then(() => {{ throw 'loaded' }}, () => {{}})"
+    ));
     for policy in ["unsafe-url", "no-referrer"] {
         // The browser ignores a `referrer` of another origin, and these headers.
         it.run(&format!(
