@@ -57,7 +57,7 @@ pub const MANUAL: &[Section] = &[
     Section {
         title: "Quick start",
         weight: 1.3,
-        pages: &[embed!("quickstart"), embed!("install")],
+        pages: &[embed!("quickstart"), embed!("concepts"), embed!("install")],
     },
     Section {
         title: "Applications",
