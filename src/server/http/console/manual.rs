@@ -85,6 +85,7 @@ pub const MANUAL: &[Section] = &[
         pages: &[
             embed!("production"),
             embed!("cluster"),
+            embed!("databases"),
             embed!("kubernetes"),
             embed!("shell"),
             embed!("console"),
@@ -106,7 +107,7 @@ pub const MANUAL: &[Section] = &[
             embed!("responses"),
             embed!("consistency"),
             embed!("transactions"),
-            embed!("databases"),
+            embed!("databases-reference"),
             embed!("mount-reference"),
             embed!("changes-reference"),
             embed!("setup-reference"),
