@@ -66,7 +66,10 @@ impl<'a> Operator<'a> {
         let parts = Vec::from_iter(section.split("```"));
         let mut printed = String::new();
         for pair in parts.chunks_exact(2) {
-            let (_, code) = pair[1].split_once('\n').unwrap();
+            let (language, code) = pair[1].split_once('\n').unwrap();
+            if language == "text" {
+                continue;
+            }
             match pair[0].split_once("ave this as `") {
                 Some((_, rest)) => {
                     fs::write(self.dir.join(rest.split('`').next().unwrap()), code).unwrap();
