@@ -1,4 +1,4 @@
-//! What a healthy status promises. `manual/monitoring.md` defines the promises for operators.
+//! What a healthy status promises. `manual/monitoring-reference.md` defines the promises.
 
 use std::ops::{Index, IndexMut};
 
