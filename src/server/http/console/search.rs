@@ -105,3 +105,47 @@ fn matched_bytes(line: &str) -> usize {
     let matches: HashSet<&str> = rests.filter_map(|rest| rest.split(END).next()).collect();
     matches.into_iter().map(str::len).sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each question, and the start of the name of the topic that answers it. If a question fails,
+    /// improve that topic's heading or text.
+    const QUESTIONS: &[(&str, &str)] = &[
+        ("how do I create a user", "security#create-a-user"),
+        ("change the port", "cluster#change-the-port"),
+        ("how big can the database be", "limits#maximum-size"),
+        ("what is a quorum", "concepts#nodes"),
+        ("how do I reset a password", "security#change-or-reset"),
+        ("delete a user", "security#delete-a-user"),
+        ("enable TLS", "security#enable-https"),
+        ("restore a backup", "backup#restore-a-backup"),
+        ("import a SQLite file", "backup#import"),
+        ("export the database", "backup#export"),
+        ("undo a DELETE", "recovery#undo"),
+        ("lost two nodes", "recovery#the-quorum-is-lost"),
+        ("a node is down", "cluster#replace-a-failed-node"),
+        ("how many nodes do I need", "cluster#how-many-nodes"),
+        ("ports in the firewall", "cluster#open-the-ports"),
+        ("stop the server", "cluster#stop-or-restart"),
+        ("create a database", "databases#create"),
+        ("upgrade to a new version", "upgrade#upgrade-to"),
+        ("is my cluster healthy", "monitoring#check-cluster-health"),
+        ("why is my query slow", "monitoring#find-"),
+        ("the disk is full", "cluster#handle-a-full-disk"),
+        ("where is the data stored", "files#where"),
+    ];
+
+    #[test]
+    fn natural_questions_find_their_answer_first() {
+        let mut missed = Vec::new();
+        for (question, expected) in QUESTIONS {
+            let found = search_manual(question).unwrap()[0].0.name();
+            if !found.starts_with(expected) {
+                missed.push(format!("{question}: {found}"));
+            }
+        }
+        assert!(missed.is_empty(), "{missed:#?}");
+    }
+}
