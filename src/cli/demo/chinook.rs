@@ -3,11 +3,12 @@
 use std::io::Read as _;
 
 use flate2::read::GzDecoder;
+use wallaby_http::CHINOOK;
 
 /// Returns the script: DROP, CREATE TABLE, CREATE INDEX, and INSERTs of up to 1000 rows each.
 pub(super) fn script() -> String {
     let mut script = String::new();
-    let read = GzDecoder::new(SCRIPT).read_to_string(&mut script);
+    let read = GzDecoder::new(CHINOOK).read_to_string(&mut script);
     read.expect("the embedded script is gzip-compressed UTF-8");
     script
 }
@@ -39,8 +40,6 @@ fn statements(script: &str) -> Vec<&str> {
         .map(str::trim)
         .collect()
 }
-
-const SCRIPT: &[u8] = include_bytes!("chinook.sql.gz");
 
 #[cfg(test)]
 mod tests {

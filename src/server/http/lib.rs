@@ -26,6 +26,7 @@ mod telemetry;
 pub use console::manual::{MANUAL, Page, Section};
 pub use console::search::{SearchError, search_manual};
 pub use console::topics::Topic;
+pub use console::web::CHINOOK;
 pub use handlers::queue::QueueOptions;
 pub use server::options::HttpOptions;
 pub use server::serve::serve;

@@ -7,7 +7,7 @@ use rusqlite::types::ValueRef;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
 
-const SCRIPT: &[u8] = include_bytes!("../../../src/cli/demo/chinook.sql.gz");
+const SCRIPT: &[u8] = include_bytes!("../../../src/server/http/console/assets/chinook.sql.gz");
 
 /// Splits the script into statements. Each ends with a semicolon at the end of a line.
 fn statements(script: &str) -> Vec<&str> {

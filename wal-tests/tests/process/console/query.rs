@@ -189,6 +189,64 @@ fn tables_page_sorts_filters_and_pages() {
 
 #[test]
 #[ignore = "third party: cargo test-all --ci"]
+fn empty_database_offers_a_sample_whose_views_are_links() {
+    const NAMES: &str = "#rows td:nth-child(2)";
+    const OFFERS: [&str; 4] = [
+        "Create a table",
+        "Import a file",
+        "Load the sample",
+        "Connect an application",
+    ];
+    with_private_network(|| {
+        Console::with(&[], |it| {
+            it.open("", "");
+            it.shows("#start strong", &OFFERS);
+            let neutral = ["Redundant: none", "Recoverable: none"];
+            it.shows("#verdicts .soft strong", &neutral);
+            it.click("#start-connect");
+            let url = format!("http://{}/", it.address);
+            it.shows("#snippets pre:first-of-type", &[&url]);
+            it.click("#connect form button");
+            it.click("#start-create");
+            it.shows("#page-title", &["Query"]);
+            it.click("#run");
+            it.shows("#outline summary", &["notes"]);
+
+            // The sample must not replace a table that appeared after it was offered.
+            execute(&it.address, "default", "DROP TABLE notes");
+            it.open("", "#tables");
+            it.shows("#start strong", &OFFERS);
+            execute(&it.address, "default", "CREATE TABLE Track(mine)");
+            it.click("#start-sample");
+            it.page.wait_text(&mut it.cluster, "already exists");
+            execute(&it.address, "default", "DROP TABLE Track");
+            it.click("#start-sample");
+            it.shows("#start strong, #rows-count", &["347 rows"]);
+
+            let link = "#tables/Genre?column=Name&operator=contains&value=rock";
+            it.open("", "#tables/Genre");
+            it.shows("#rows-count", &["25 rows"]);
+            it.run(
+                "rows.querySelector('[name=column]').value = 1;
+                 rows.querySelector('[name=value]').value = 'rock'",
+            );
+            it.click("#rows-filter button");
+            it.shows(NAMES, &["Rock", "Rock And Roll"]);
+            assert_eq!(it.page.evaluate("location.hash"), Ok(json!(link)));
+            it.click("#rows th:nth-child(2) button");
+            it.shows("#rows [aria-sort] small", &["nvarchar(120)"]);
+            let sorted = format!("{link}&sort=Name");
+            assert_eq!(it.page.evaluate("location.hash"), Ok(json!(sorted)));
+            it.open("", &format!("?database=default{sorted}&order=desc"));
+            it.shows(NAMES, &["Rock And Roll", "Rock"]);
+            it.run("location.hash = 'tables/Genre?operator=IS NULL OR 1 IS NOT NULL'");
+            it.page.wait_text(&mut it.cluster, "unknown operator");
+        });
+    });
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn user_sees_only_permitted_actions() {
     const LINKS: &str = "#pages :is([href$=databases], [href$=query], [href$=changes])";
     with_private_network(|| {

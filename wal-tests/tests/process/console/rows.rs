@@ -1,4 +1,4 @@
-//! The row editor of the Tables page.
+//! The editors for rows and cells of the Tables page.
 
 use serde_json::json;
 use wal_tests::databases::{create, execute, query};
@@ -62,6 +62,7 @@ fn row_editor_changes_exactly_one_row() {
             changed_row_is_not_overwritten(it);
             constraints_hold_and_keys_are_links(it);
             lost_response_adds_one_row(it);
+            cell_keeps_its_input_after_a_conflict(it);
         });
     });
 }
@@ -101,11 +102,12 @@ fn changed_row_is_not_overwritten(it: &mut Console) {
          INSERT INTO pairs VALUES('k', x'01', 'old', 1), ('k', x'02', 'old', 1)",
     );
     it.browse("pairs", "2 rows");
-    for change in ["t = 'OLD'", "n = 1.0"] {
+    for [first, second] in [["t = 'Old'", "t = 'OLD'"], ["n = 1.0", "n = 1"]] {
         it.edit(1);
-        it.write(&format!("UPDATE pairs SET {change}"));
+        it.write(&format!("UPDATE pairs SET {first}"));
         it.set(3, "text", "mine");
         it.save("No row was updated.");
+        it.write(&format!("UPDATE pairs SET {second}"));
         it.delete("No row was deleted.");
         it.click("#row-cancel");
     }
@@ -114,7 +116,7 @@ fn changed_row_is_not_overwritten(it: &mut Console) {
     it.run("document.activeElement.parentElement.id = 'focused'");
     it.shows("#focused small", &["text"]);
     it.delete("Deleted 1 row.");
-    it.has("SELECT hex(b) || t || n FROM pairs", &["01OLD1.0"]);
+    it.has("SELECT hex(b) || t || n FROM pairs", &["01OLD1"]);
 }
 
 fn constraints_hold_and_keys_are_links(it: &mut Console) {
@@ -158,4 +160,41 @@ fn lost_response_adds_one_row(it: &mut Console) {
     it.save("Added 1 row.");
     it.has("SELECT id || a || b FROM notes", &["1newit's"]);
     it.has("SELECT b FROM latest", &["it's"]);
+}
+
+fn cell_keeps_its_input_after_a_conflict(it: &mut Console) {
+    const CELLS: &str = "#rows td:not(.edit)";
+    let type_in_cell = |it: &mut Console, text: &str| {
+        it.click(CELLS);
+        it.shows("#row.cell textarea:focus", &[""]);
+        let typed = json!({ "text": text });
+        it.page.call("Input.insertText", &typed).unwrap();
+    };
+    let press_enter = |it: &mut Console| {
+        let event = json!({ "type": "keyDown", "key": "Enter" });
+        it.page.call("Input.dispatchKeyEvent", &event).unwrap();
+    };
+    it.write("CREATE TABLE pets(name TEXT, age INT); INSERT INTO pets VALUES('rex', 3)");
+    it.browse("pets", "1 row");
+    type_in_cell(it, "max");
+    press_enter(it);
+    it.shows(CELLS, &["max", "3"]);
+
+    type_in_cell(it, "mine");
+    it.write("UPDATE pets SET name = 'theirs', age = 4");
+    press_enter(it);
+    let changes = [
+        "name was 'max' and is now 'theirs'",
+        "age was 3 and is now 4",
+    ];
+    it.shows("#row-message li", &changes);
+    it.has("SELECT name || age FROM pets", &["theirs4"]);
+    press_enter(it);
+    it.shows(CELLS, &["mine", "4"]);
+
+    type_in_cell(it, "late");
+    it.write("DELETE FROM pets");
+    it.save("The row has been deleted");
+    let kept = it.page.evaluate("document.activeElement.value");
+    assert_eq!(kept, Ok(json!("late")));
 }

@@ -32,7 +32,7 @@ fn results_fit_the_terminal_and_lose_nothing() {
     let address = cluster.address(0);
     let chinook = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../src/cli/demo/chinook.sql.gz"
+        "/../src/server/http/console/assets/chinook.sql.gz"
     );
     assert!(run(&["import", "-host", address, chinook]).status.success());
     for columns in [250, 140, 100, 80, 40] {

@@ -23,7 +23,7 @@ const NUMBER = /^-?(?:0|[1-9]\d*)(?:\.\d+)?$/;
 
 const form = find("rows-filter");
 const pages = pager(PAGE_ROWS, (offset) => load({ offset }));
-// The object and its columns, with `where`, `sort`, `offset` and, once counted, `total`.
+// The object and its columns, with `filter`, `where`, `sort`, `offset` and, once counted, `total`.
 // After its previews, each row has the columns `exact`: the `key`, and then the foreign keys.
 let view = null;
 let requests = new AbortController();
@@ -34,18 +34,15 @@ export function prepare() {
   find("rows-add").addEventListener("click", () => edit(null));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    const where = condition(Object.fromEntries(new FormData(form)));
-    load({ where, match: "", offset: 0, total: undefined });
+    const filter = Object.fromEntries(new FormData(form));
+    navigate({ filter, where: condition(filter), pairs: [], match: "", total: undefined });
   });
-  find("rows-edit").addEventListener("click", () => {
-    const sql = select("*", view, PAGE_ROWS);
-    addEventListener("hashchange", () => editor.replace(sql), { once: true });
-    location.hash = "query";
-  });
+  find("rows-edit").addEventListener("click", () => editor.visit(select("*", view, PAGE_ROWS)));
 }
 
-// `table.columns` is the result of `catalog.COLUMNS`. `pairs` has the columns and values to match.
-export function show(table, pairs) {
+// `table.columns` is the result of `catalog.COLUMNS`. `pairs` has the columns and values to match,
+// and `search` the filter and the order.
+export function show(table, { pairs, search, level }) {
   // As `SELECT *` does, omit the hidden columns of a virtual table.
   const shown = table.columns.filter(([, , , , , hidden]) => hidden !== 1);
   const columns = shown.map(([column]) => column);
@@ -58,13 +55,54 @@ export function show(table, pairs) {
   const key = may("execute") ? rowEditor.keyOf(table) : [];
   const exact = [...new Set([...key, ...table.references.flatMap(({ from }) => from)])];
   find("rows-add").hidden = !key.length;
-  view = { table, name: table.name, columns, types, key, exact, where: "" };
-  const match = pairs.map(([column, value]) => values.equals(String(column), value)).join(" AND ");
-  return load({ offset: 0, match, where: match && `\nWHERE ${match}` });
+  const generated = shown.map(([, , , , , hidden]) => hidden > 1);
+  view = { table, name: table.name, columns, types, generated, key, exact, where: "", offset: 0 };
+  find("rows-match").hidden = true;
+  try {
+    const { filter, sort } = fromSearch(search);
+    for (const [name, value] of Object.entries(filter)) form.elements[name].value = value;
+    const match = pairs.map(([name, value]) => values.equals(String(name), value)).join(" AND ");
+    const where = match ? `\nWHERE ${match}` : condition(filter);
+    load({ filter, sort, pairs, match, where }, level);
+  } catch (error) {
+    fill(find("rows-count"), failure(error));
+  }
 }
 
-function edit(key, column) {
-  rowEditor.open(view.table, key, column, async (message) => {
+// Anyone can write a link, so only known columns and comparisons reach the SQL.
+function fromSearch(search) {
+  const reject = (key) => {
+    throw new Error(`This link has an unknown ${key}, "${search.get(key)}". Click Apply to go on.`);
+  };
+  const position = (key) => view.columns.includes(search.get(key))
+    ? view.columns.indexOf(search.get(key)) : reject(key);
+  const operator = search.get("operator") ?? "contains";
+  if (![...form.elements.operator].some(({ value }) => value === operator)) reject("operator");
+  const column = search.has("column") ? String(position("column")) : "";
+  const direction = search.get("order") === "desc" ? "DESC" : "ASC";
+  const sort = search.has("sort") ? { at: position("sort"), direction } : null;
+  return { filter: { column, operator, value: search.get("value") ?? "" }, sort };
+}
+
+// Loads another filter or order, and records it in the URL, for links and the Back button.
+async function navigate(changes) {
+  if (!await load({ ...changes, offset: 0 })) return;
+  const { name, columns, pairs, match, where, filter, sort } = view;
+  const search = new URLSearchParams();
+  if (where && !match) {
+    if (filter.column) search.set("column", columns[filter.column]);
+    search.set("operator", filter.operator);
+    search.set("value", filter.value);
+  }
+  if (sort) search.set("sort", columns[sort.at]);
+  if (sort?.direction === "DESC") search.set("order", "desc");
+  const path = match ? `/${encodeURIComponent(JSON.stringify(pairs))}` : "";
+  const hash = outline.link(name).hash + path + (search.size ? `?${search}` : "");
+  if (hash !== location.hash) history.pushState(null, "", hash);
+}
+
+function edit(key, cell) {
+  rowEditor.open(view.table, key, cell, async (message) => {
     // This node may not have applied the change yet.
     await load({ total: undefined }, "weak");
     fill(find("rows-message"), message);
@@ -125,7 +163,7 @@ function query(sql, level, timeout = `${PAGE_TIMEOUT_MS}ms`) {
   return read([sql], { level, db_timeout: timeout, timeout: "1h" }, requests.signal);
 }
 
-// Shows the rows of a changed view. If that fails, the previous view and its rows stay.
+// Shows the rows of a changed view. Returns whether that worked; if not, the previous view stays.
 async function load(changes, level = "none") {
   stop();
   fill(find("rows-message"));
@@ -143,11 +181,13 @@ async function load(changes, level = "none") {
     const showPages = () => pages.show(view.offset, rows.length, hasMore, view.total);
     showPages();
     countRows(COUNT_TIMEOUT, showPages);
+    return true;
   } catch (error) {
-    if (error.name === "AbortError") return;
+    if (error.name === "AbortError") return false;
     const advice = "For a large table, sort and filter by indexed columns, or use the Query page.";
     const isSlow = performance.now() - started >= PAGE_TIMEOUT_MS;
     fill(find("rows-count"), failure(error), isSlow ? advice : "");
+    return false;
   }
 }
 
@@ -158,7 +198,7 @@ function render(rows) {
     names.map((name) => values.parse(rows[at][columns.length + exact.indexOf(name)]));
   const table = grid(view, shown.map((row) => row.map(decode)),
     (at, column) => fetchValue(shown[at], view.offset + at, column),
-    key.length ? (at, column) => edit(valuesOf(at, key), column) : null);
+    key.length ? (at, cell) => edit(valuesOf(at, key), cell) : null);
   const lines = [...table.querySelector("tbody").rows];
   for (const reference of view.table.references) {
     lines.forEach((line, at) => addLinks(line, reference, valuesOf(at, reference.from)));
@@ -170,7 +210,7 @@ function render(rows) {
     const current = view.sort?.at === at && view.sort.direction;
     if (current) head.setAttribute("aria-sort", current === "ASC" ? "ascending" : "descending");
     const sort = current === "DESC" ? null : { at, direction: current ? "DESC" : "ASC" };
-    head.append(button([...head.childNodes], () => load({ sort, offset: 0 })));
+    head.append(button([...head.childNodes], () => navigate({ sort })));
   });
   const focused = document.activeElement.closest("#rows-grid th")?.cellIndex;
   const cell = document.activeElement.closest("#rows-grid td");

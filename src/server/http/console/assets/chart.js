@@ -1,6 +1,6 @@
 // A line chart of the last minutes. The caption shows the values at the time under the pointer.
 
-import { element, find } from "./elements.js";
+import { element, svgElement } from "./elements.js";
 
 const [WIDTH, HEIGHT] = [380, 104];
 const [LEFT, RIGHT, TOP, BOTTOM] = [54, 374, 8, 84];
@@ -88,11 +88,5 @@ function path(points, every, x, y) {
 function label(x, y, anchor, text) {
   const node = svgElement("text", { x, y, "text-anchor": anchor });
   node.textContent = text;
-  return node;
-}
-
-function svgElement(name, attributes) {
-  const node = document.createElementNS(find("drawing").namespaceURI, name);
-  for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
   return node;
 }

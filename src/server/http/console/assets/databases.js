@@ -3,7 +3,9 @@
 
 import { DATABASE, address, get, post, send } from "./api.js";
 import { confirmAction } from "./confirm.js";
-import { action, definition, element, fill, find, report, row, table, update } from "./elements.js";
+import {
+  action, button, definition, element, fill, find, report, row, table, update,
+} from "./elements.js";
 import { count, size, timestamp } from "./units.js";
 
 const API = "v1/organizations/default/databases";
@@ -72,13 +74,21 @@ function showSnippets(name) {
   const token = name ? `, authToken: ${JSON.stringify(`${name}:PASSWORD`)}` : "";
   const user = name ? ` --user '${name.replaceAll("'", "'\\''")}'` : "";
   const snippets = {
+    "Connection string": url,
     JavaScript: 'import { createClient } from "@libsql/client"\n' +
       `const db = createClient({ url: "${url}"${token} })`,
     Shell: `wallaby shell --host ${url}${user}`,
     HTTP: `curl${user} '${url}db/query?q=SELECT+1'`,
   };
-  fill(find("snippets"), ...Object.entries(snippets).flatMap(([title, text]) =>
-    [element("h3", title), element("pre", text)]));
+  fill(find("snippets"), ...Object.entries(snippets).flatMap(([title, text]) => {
+    const code = element("pre", text);
+    // `navigator.clipboard` does not exist over plain HTTP.
+    const copy = button("Copy", () => {
+      getSelection().selectAllChildren(code);
+      fill(copy, document.execCommand("copy") ? "Copied" : "Press Ctrl+C");
+    });
+    return [element("h3", [title, copy]), code];
+  }));
   find("connect").showModal();
 }
 
@@ -107,16 +117,16 @@ function render() {
 }
 
 function cells({ Name: name, state, nodes, size_limit: limit, created_at: created, ...rest }) {
-  const button = (key, text) => action(key, text, `${text} ${name}`, name);
+  const control = (key, text) => action(key, text, `${text} ${name}`, name);
   const title = "This node has no replica to measure. Inspect wakes the database to measure it.";
   const used = rest.storage_bytes ? size(rest.storage_bytes)
     : Object.assign(element("span", "unknown", "soft"), { title });
   const facts = [state.replace("_", " "), nodes.join(", "), used, limit ? size(limit) : "none",
     timestamp(created)];
-  if (state === "deleted") return [name, ...facts, button("undelete", "Undelete")];
+  if (state === "deleted") return [name, ...facts, control("undelete", "Undelete")];
   const link = Object.assign(element("a", name), { href: `?database=${name}#query` });
   return [link, ...facts,
-    [button("inspect", "Inspect"), button("fork", "Fork"), button("remove", "Delete")]];
+    [control("inspect", "Inspect"), control("fork", "Fork"), control("remove", "Delete")]];
 }
 
 // Runs a change, and then shows its message and the new list.

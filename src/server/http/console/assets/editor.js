@@ -60,6 +60,12 @@ export function insert(text, from = input.selectionStart, to = input.selectionEn
 
 export const replace = (text) => insert(text, 0, input.value.length);
 
+// Goes from another page to the Query page, with `text` in the editor.
+export function visit(text) {
+  addEventListener("hashchange", () => replace(text), { once: true });
+  location.hash = "query";
+}
+
 function paint() {
   // Without the line break, an empty last line would have no height.
   fill(copy, ...highlight(input.value), "\n");

@@ -16,6 +16,12 @@ export function element(name, content, classes) {
   return created;
 }
 
+export function svgElement(name, attributes) {
+  const node = document.createElementNS(find("logo").namespaceURI, name);
+  for (const [key, value] of Object.entries(attributes)) node.setAttribute(key, value);
+  return node;
+}
+
 export function fill(parent, ...children) {
   parent.replaceChildren(...children);
 }

@@ -16,11 +16,14 @@ const DIALOG_BYTES_MAX = 4096;
 const MOVES = { ArrowUp: [-1, 0], ArrowDown: [1, 0], ArrowLeft: [0, -1], ArrowRight: [0, 1] };
 
 const isNumeric = (value) => isNumber(value) || Boolean(value?.real);
+const isShort = (value) => value === null || isNumeric(value) ||
+  (typeof value === "string" && value.length <= CELL_CHARACTERS_MAX);
 const hex = (bytes) => bytes.map((byte) => byte.toString(16).padStart(2, "0"));
 
 // `fetchValue(row, column)` returns the whole of a value of which `rows` has only the start.
-// With `edit(row)`, each row ends with a cell that calls it. F2 also passes the column.
-export function grid({ columns, types }, rows, fetchValue, edit) {
+// With `edit(row, cell)`, a short value is edited in its cell, and with F2 any other. Each row then
+// ends with a cell that edits the whole row.
+export function grid({ columns, types, generated }, rows, fetchValue, edit) {
   const header = (name, at) => [visible(name), types?.[at] ? element("small", types[at]) : null];
   const view = table(columns.map(header), rows.map((row) => element("tr", row.map(cell))));
   view.classList.add("values");
@@ -32,9 +35,11 @@ export function grid({ columns, types }, rows, fetchValue, edit) {
     view.querySelector("tr").append(element("th", null, "edit"));
     for (const row of body.rows) row.append(element("td", "Edit", "edit"));
   }
-  const open = ({ cellIndex: column, parentElement: { sectionRowIndex: row } }) => {
+  const open = (target, isForced) => {
+    const [row, column] = [target.parentElement.sectionRowIndex, target.cellIndex];
     const value = rows[row][column];
     if (column === columns.length) edit(row);
+    else if (edit && !generated[column] && (isForced || isShort(value))) edit(row, target);
     else inspect(columns[column], value?.bytes ? fetchValue(row, column) : value);
   };
   // One cell at a time is a tab stop, and the arrow keys reach the others.
@@ -52,7 +57,7 @@ export function grid({ columns, types }, rows, fetchValue, edit) {
     open(stop);
   });
   body.addEventListener("keydown", (event) => {
-    if (event.key === "F2") edit?.(stop.parentElement.sectionRowIndex, stop.cellIndex);
+    if (event.key === "F2" && edit) open(stop, true);
     if (event.altKey || (event.key !== "Enter" && !MOVES[event.key])) return;
     event.preventDefault();
     const [down, right] = MOVES[event.key] ?? [0, 0];

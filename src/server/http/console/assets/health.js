@@ -1,14 +1,27 @@
 // The promises and the problems of the whole cluster, and the state of the archive.
 
 import { get } from "./api.js";
-import { element, definition, find, update } from "./elements.js";
+import { element, definition, find, svgElement, update } from "./elements.js";
 import { count, duration, nodeName, withNodeNames } from "./units.js";
 
 const PROMISES = ["Available", "Redundant", "Recoverable"];
+// The colour and the icon of each verdict. "none" means that the cluster is not set up to keep the
+// promise, which is neither a success nor a failure.
+const LOOKS = {
+  yes: ["good", "M6 9.2l2.2 2.2L12 7"],
+  no: ["bad", "M6.5 6.5l5 5m0-5-5 5"],
+  none: ["soft", "M6 9h6"],
+  unknown: ["warning", "M7 7a2 2 0 1 1 2 2v.7m0 2.8v.01"],
+};
 
-function verdict(title, promises) {
+function verdict(title, promises, reason) {
   const value = promises?.[title.toLowerCase()] ?? "unknown";
-  return element("strong", `${title}: ${value}`, { yes: "good", no: "bad" }[value] ?? "soft");
+  const [color, mark] = LOOKS[value] ?? LOOKS.unknown;
+  const icon = svgElement("svg", { class: "icon", viewBox: "0 0 18 18" });
+  icon.append(svgElement("path", { d: `M9 1.5a7.5 7.5 0 1 0 .01 0${mark}` }));
+  const text = element("strong", [element("span", title), ": ", element("span", value)]);
+  const node = element("div", [icon, text, reason && element("p", reason)], `promise ${color}`);
+  return Object.assign(node, { title: text.textContent });
 }
 
 // Updates the promises in the heading. Without a response they are unknown, never a stale "yes".
@@ -27,12 +40,10 @@ export function show({ status, promises, reasons, notes, problems, pending, arch
     const names = pending.map(({ check, node }) => `${check} on ${nodeName(node)}`);
     parts.push(element("p", `Not known yet: ${names.join(", ")}.`, "soft"));
   }
-  const verdicts = PROMISES.map((title) => element("p", [
-    verdict(title, promises),
-    element("span", withNodeNames(` (${reasons[title.toLowerCase()]})`), "soft"),
-  ]));
+  update(find("verdicts"), ...PROMISES.map((title) =>
+    verdict(title, promises, withNodeNames(reasons[title.toLowerCase()]))));
   parts.push(...notes.map((note) => element("p", withNodeNames(note), "soft")));
-  update(find("health"), ...verdicts, ...parts);
+  update(find("health"), ...parts);
   find("archive").parentElement.hidden = !archive;
   if (archive) update(find("archive"), ...archiveDetails(archive));
 }

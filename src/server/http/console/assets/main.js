@@ -10,6 +10,7 @@ import * as query from "./query.js";
 import * as recovery from "./recovery.js";
 import * as running from "./running.js";
 import * as schema from "./schema.js";
+import * as start from "./start.js";
 import * as statistics from "./statistics.js";
 import * as status from "./status.js";
 import * as transfer from "./transfer.js";
@@ -22,7 +23,7 @@ const ping = () => send("OPTIONS", "status");
 
 // For each page, the function to call when it is opened and the function to call on each refresh.
 const PAGES = {
-  overview: [status.show, status.show],
+  overview: [() => status.show(true), status.show],
   databases: [databases.show, databases.refresh],
   query: [() => query.show(), ping],
   tables: [schema.show, ping],
@@ -87,8 +88,10 @@ function refresh() {
   else attempt(opening ?? PAGES[current][1]);
 }
 
-const parts = [access, changes, databases, query, recovery, running, schema, statistics, status, transfer];
-for (const part of parts) part.prepare();
+[access, changes, databases, query, recovery, running, schema, start, statistics, status, transfer]
+  .forEach((part) => part.prepare());
+const logo = new XMLSerializer().serializeToString(find("logo"));
+find("favicon").href = `data:image/svg+xml,${encodeURIComponent(logo)}`;
 find("host").textContent = location.host;
 find("no-script").remove();
 // If the permissions are unknown, nothing is hidden, and the page's own request reports the cause.

@@ -118,7 +118,8 @@ async function transferLeadership(id) {
 async function remove(id) {
   const voters = members.filter((member) => member.voter && member.id !== id).length;
   const text = `${nodeName(id, "Node")} will stop replicating and serving requests. To add ` +
-    `it again, start it with --join. The quorum will be ${majorityOf(voters)} of ${count(voters, "voter")}.`;
+    `it again, start it with --join. The quorum will be ${majorityOf(voters)} of ` +
+    `${count(voters, "voter")}.`;
   if (!await confirmAction(`Remove ${nodeName(id)} from the cluster?`, text, "Remove")) return;
   await report(find("nodes-message"), `Removing ${nodeName(id)} ...`, async () => {
     const headers = { "Content-Type": "application/json" };

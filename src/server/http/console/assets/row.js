@@ -1,4 +1,4 @@
-// The dialog that edits, adds or deletes one row.
+// The dialog that edits, adds or deletes one row. For a single value, it covers that cell.
 //
 // A statement names the row by a unique key, so it cannot change a second one. It also lists the
 // values that the dialog has shown, so it changes nothing if another client was faster.
@@ -18,12 +18,14 @@ const LINE_CHARACTERS_MAX = 1000;
 const TIMEOUT_MS = 40_000;
 // A commit that violates a deferred foreign key fails with the status 200.
 const NOT_APPLIED = [200, 400, 401, 403, 404, 413, 429, 503];
+const IGNORED = "A trigger has ignored the statement.";
 const UNKNOWN = "The outcome is unknown. For ten minutes, it is safe to try the same change " +
   "again in this dialog. Otherwise, check the table first.";
 
 const [dialog, controls, message] = ["row", "row-controls", "row-message"].map(find);
-// The `table`, its `fields`, the callback `done`, and for an existing row its `where`. It has a
-// `requestId` while the outcome of a write is unknown.
+// The `table`, its `fields`, the callback `done`, and for an existing row its `key`, `row` and
+// `where`, and the `cell` if only one is edited. It has a `requestId` while the outcome of a write
+// is unknown.
 let state = null;
 
 export function prepare() {
@@ -43,9 +45,30 @@ export function prepare() {
     const isOneLine = event.target.matches("textarea") && !event.target.value.includes("\n");
     if (!isOneLine && !event.ctrlKey && !event.metaKey) return;
     event.preventDefault();
-    find("row-save").click();
+    // A key that is held down must not answer a conflict.
+    if (!event.repeat && !closeUnchangedCell()) find("row-save").click();
   });
+  dialog.addEventListener("mousedown", ({ target }) => target === dialog && closeUnchangedCell());
+  new ResizeObserver(place).observe(dialog);
+  addEventListener("resize", place);
   dialog.addEventListener("cancel", (event) => controls.disabled && event.preventDefault());
+}
+
+function closeUnchangedCell() {
+  const isDone = state.cell && !controls.disabled && !dialog.querySelector(".changed");
+  if (isDone) dialog.close();
+  return isDone;
+}
+
+// Moves the editor of a cell over that cell, but keeps it inside the window.
+function place() {
+  dialog.style.inset = "";
+  if (!state?.cell) return;
+  const { top, left } = state.cell.getBoundingClientRect();
+  const { clientWidth, clientHeight } = document.documentElement;
+  const inside = (wanted, max) => `${Math.max(0, Math.min(wanted - 6, max - 8))}px`;
+  dialog.style.top = inside(top, clientHeight - dialog.offsetHeight);
+  dialog.style.left = inside(left, clientWidth - dialog.offsetWidth);
 }
 
 // The columns that identify a row, or none if the object gets no editor. A virtual table gets none,
@@ -60,28 +83,57 @@ export function keyOf({ type, isWithoutRowid, columns }) {
   return isWithoutRowid || isInteger || !rowid ? primary.map(([name]) => name) : [rowid];
 }
 
-// `key` has the values of the columns of `keyOf`, and is null for a new row. The field at the
-// index `column`, if any, gets the focus.
-export async function open(table, key, column, done) {
+// `key` has the values of the columns of `keyOf`, and is null for a new row. With a `cell` of
+// the grid, only its value is edited.
+export async function open(table, key, cell, done) {
   if (controls.disabled) return dialog.showModal();
-  const own = { table, done, fields: [] };
+  const own = { table, key, cell, done, fields: [] };
   state = own;
+  dialog.classList.toggle("cell", Boolean(cell));
   fill(find("row-title"), `${key ? "Edit a row of" : "Add a row to"} ${visible(table.name)}`,
     element("small", `database ${DATABASE || "default"}`));
   render(element("p", "Loading ...", "soft"));
   dialog.showModal();
+  place();
   try {
-    const { row, where } = key ? await fetchRow(table, key) : {};
+    const found = key ? await fetchRow(table, key) : {};
     if (state !== own) return;
-    Object.assign(own, { where, fields: table.columns.map((it, at) => field(it, row?.[at])) });
+    adopt(found);
     render();
     // A user who starts typing at once must not change the primary key by accident.
     const inputs = [...dialog.querySelectorAll("textarea")];
     const others = key ? inputs.filter((_, at) => !table.columns[at][4]) : [];
-    [inputs[column], ...others, ...inputs].find((it) => it && !it.disabled)?.focus();
+    [inputs[cell?.cellIndex], ...others, ...inputs].find((it) => it && !it.disabled)?.focus();
+    inputs[cell?.cellIndex]?.select();
   } catch (error) {
     if (state === own) render(failure(error));
   }
+}
+
+// Makes the fields for a version of the row. They keep what the user has entered.
+function adopt({ row, where }) {
+  const { table, cell, fields: old } = state;
+  const fields = table.columns.map((it, at) => field(it, row?.[at], old[at]?.entered()));
+  if (cell) fields.forEach(({ node }, at) => node.toggleAttribute("hidden", at !== cell.cellIndex));
+  Object.assign(state, { row, where, fields });
+}
+
+// After a statement has matched no row, adopts the current version and returns what has changed.
+async function reconcile() {
+  const { table, key, row: old } = state;
+  const found = await fetchRow(table, key);
+  const text = ([type, value]) => {
+    const sql = type === "long" ? size(value) : values.literal([type, value]);
+    return element("code", visible(sql.length > 120 ? `${sql.slice(0, 120)} ...` : sql));
+  };
+  const changes = table.columns.flatMap(([name], at) => (`${old[at]}` === `${found.row[at]}` ? []
+    : element("li", [element("strong", visible(name)), " was ", text(old[at]), " and is now ",
+      text(found.row[at])])));
+  if (!changes.length) return [IGNORED];
+  adopt(found);
+  render();
+  return ["Another client has changed it:", element("ul", changes),
+    "Your input is kept. Try again to apply it to the row as it is now."];
 }
 
 // Reads from the leader, because the page has only the start of each value, and may be old.
@@ -96,7 +148,7 @@ async function fetchRow(table, key) {
   const list = table.columns.map(([name]) => values.expression(name, VALUE_BYTES_MAX));
   const sql = `SELECT ${list} FROM ${identifier(table.name)}${clause([...byKey, ...strict])}`;
   const found = await read([`${sql} LIMIT 2`], { level: "weak", strict_quotes: "" });
-  if (found.length !== 1) throw new Error("The rows have changed. Click Apply to load them again.");
+  if (found.length !== 1) throw new Error("The row has been deleted, or its key has changed.");
   const row = found[0].map(values.parse);
   const unchanged = table.columns.flatMap(([name, declared, , , , isGenerated], at) =>
     (isGenerated ? [] : values.identical(name, row[at], declared)));
@@ -104,8 +156,10 @@ async function fetchRow(table, key) {
 }
 
 // Returns the column's `name` as SQL, its `node`, and `read`. That returns the new value as SQL, an
-// empty string if the statement omits the column, or null if the value is invalid.
-function field([name, declared, isRequired, fallback, isKey, isGenerated], old = ["default", ""]) {
+// empty string if the statement omits the column, or null if the value is invalid. `entered`
+// returns the type and text if the user has changed them, which a new field takes as `typed`.
+function field(column, old = ["default", ""], typed = null) {
+  const [name, declared, isRequired, fallback, isKey, isGenerated] = column;
   const [type, input, problem] = [element("select"), element("textarea"), element("p", "", "bad")];
   const keep = isGenerated ? "Generated" : { default: "Default", long: "Unchanged" }[old[0]];
   if (keep) type.add(new Option(keep, "keep"));
@@ -113,6 +167,7 @@ function field([name, declared, isRequired, fallback, isKey, isGenerated], old =
   const disabled = Boolean(isGenerated);
   Object.assign(type, { value: keep ? "keep" : old[0], disabled, ariaLabel: `Type of ${name}` });
   Object.assign(input, { value: keep ? "" : old[1], disabled, ariaLabel: name });
+  if (typed) [type.value, input.value] = typed;
   const kept = old[0] === "long" ? `${size(old[1])}; only its length is checked for changes`
     : old[1] || fallback || "";
   // In a field without a value, the type follows what the user enters, until the user chooses one.
@@ -145,7 +200,8 @@ function field([name, declared, isRequired, fallback, isKey, isGenerated], old =
       return null;
     }
   };
-  return { name: identifier(name), node, read: readValue };
+  const entered = () => (readValue() === "" ? null : [type.value, input.value]);
+  return { name: identifier(name), node, read: readValue, entered };
 }
 
 // The statement that saves the fields. It is empty if one is invalid, or there is nothing to save.
@@ -173,8 +229,8 @@ function abridged(sql) {
 function render(notice = "") {
   fill(find("row-fields"), ...state.fields.map(({ node }) => node));
   fill(message, notice);
-  find("row-delete").hidden = !state.where;
-  find("row-sql").hidden = !state.fields.length;
+  find("row-delete").hidden = !state.where || Boolean(state.cell);
+  find("row-sql").hidden = !state.fields.length || Boolean(state.cell);
   preview();
 }
 
@@ -196,13 +252,15 @@ async function submit(sql, verb) {
       { "Idempotency-Key": state.requestId });
     state.requestId = null;
     if (result.error) throw new Error(result.error);
-    if (result.rows_affected !== 1) {
-      const cause = !state.where ? "A trigger has ignored it." : "The row has changed since you " +
-        "opened it, or a trigger has ignored the statement. Open the row again to see its values.";
-      throw new Error(`No row was ${verb.toLowerCase()}. ${cause}`);
+    if (result.rows_affected === 1) {
+      dialog.close();
+      state.done(`${verb} 1 row.`);
+    } else {
+      const cause = state.where ? await reconcile().catch((error) => [error.message]) : [IGNORED];
+      const title = element("strong", `No row was ${verb.toLowerCase()}. `);
+      fill(message, element("div", [title, ...cause], "conflict"));
+      if (!dialog.open) dialog.showModal();
     }
-    dialog.close();
-    state.done(`${verb} 1 row.`);
   } catch (error) {
     // A rejection says nothing about an earlier attempt.
     if (!isRetry && NOT_APPLIED.includes(error.status)) state.requestId = null;
@@ -211,5 +269,7 @@ async function submit(sql, verb) {
     if (!dialog.open) dialog.showModal();
   }
   controls.disabled = false;
-  if (dialog.open) focused.focus();
+  // A conflict has replaced the fields.
+  const target = focused.isConnected ? focused : dialog.querySelector(".changed textarea");
+  if (dialog.open) target?.focus();
 }

@@ -6,6 +6,7 @@ import * as catalog from "./catalog.js";
 import { highlight } from "./editor.js";
 import { element, failure, fill, find, row, table, visible } from "./elements.js";
 import * as outline from "./outline.js";
+import * as start from "./start.js";
 
 let opened = "";
 // Counts navigations, so that a late response never replaces a newer one.
@@ -23,13 +24,18 @@ export function prepare() {
   }
 }
 
-// `path` is the URL-encoded name of the object to open. The default is the first one. The link of
-// a foreign key adds a slash and the values to match.
-export async function show(path) {
+// `target` is the URL-encoded name of the object to open. The default is the first one. The link of
+// a foreign key adds a slash and the values to match. The filter and the order follow a "?".
+export async function show(target) {
+  const [path, search] = target.split("?");
   const [fragment, match] = path.split("/");
   const visit = visits;
   find("object").hidden = true;
   await outline.load("none");
+  // This node may not have a new table yet, so the leader is asked too, if there is one.
+  const isListed = outline.objects.some(([name]) => name === decodeURIComponent(fragment));
+  const level = fragment && !isListed && await outline.load("weak").then(() => "weak", () => null)
+    || "none";
   if (visit !== visits) return;
   const names = outline.objects.map(([name]) => name);
   opened = fragment || !names.length ? decodeURIComponent(fragment) : names[0];
@@ -38,12 +44,14 @@ export async function show(path) {
   if (!names.includes(opened)) opened = names.find(isAlike) ?? opened;
   showList();
   const exists = names.includes(opened);
-  const hint = opened ? `There is no table "${opened}".` : "The database has no tables yet.";
-  Object.assign(find("no-object"), { hidden: exists, textContent: hint });
+  fill(find("no-object"), `There is no table "${opened}".`);
+  find("no-object").hidden = exists || !names.length;
+  start.show("no-object", !names.length);
   if (!exists) return;
   const about = [catalog.COLUMNS, catalog.INDEXES, catalog.FOREIGN_KEYS, catalog.DEFINITION];
-  const results = await run("db/query", about.map((sql) => [sql, opened]), { level: "none" });
-  if (visit === visits) open(JSON.parse(decodeURIComponent(match || "[]")), ...results);
+  const results = await run("db/query", about.map((sql) => [sql, opened]), { level });
+  const pairs = JSON.parse(decodeURIComponent(match || "[]"));
+  if (visit === visits) open({ pairs, search: new URLSearchParams(search), level }, ...results);
 }
 
 function showList() {
@@ -54,7 +62,7 @@ function showList() {
     return link;
   });
   const current = find("objects").querySelector("[aria-current]");
-  current?.scrollIntoView({ block: "nearest" });
+  current?.scrollIntoView({ block: "nearest", inline: "center" });
   if (hasFocus) current?.focus();
 }
 
@@ -65,7 +73,7 @@ function showTab(id) {
   }
 }
 
-function open(match, columns, indexes, keys, definition) {
+function open(request, columns, indexes, keys, definition) {
   fill(find("object-name"), visible(opened));
   fill(
     find("structure"),
@@ -86,7 +94,7 @@ function open(match, columns, indexes, keys, definition) {
     ({ parent, from: JSON.parse(from), to: JSON.parse(to) }))
     .filter(({ to }) => !to.includes(null));
   const sql = definition.values[0][0];
-  browse.show({ name, type, isWithoutRowid, sql, references, columns: columns.values }, match);
+  browse.show({ name, type, isWithoutRowid, sql, references, columns: columns.values }, request);
 }
 
 // Renders the result of a schema query as a table. Returns no elements if the result is empty.

@@ -7,6 +7,7 @@ import * as health from "./health.js";
 import * as history from "./history.js";
 import * as members from "./members.js";
 import * as mounts from "./mounts.js";
+import * as start from "./start.js";
 import { count, nodeName, size } from "./units.js";
 
 export function prepare() {
@@ -18,11 +19,13 @@ export function prepare() {
   });
 }
 
-export async function show() {
+export async function show(isOpening) {
   // Send one request first, so that an unauthenticated user is prompted for a password only once.
   const status = await get("status");
   showNode(status);
-  await Promise.all([members.show(status.health), history.show(events.show())]);
+  // The schema is polled only while it is empty, because those reads would appear in the charts.
+  const offers = (isOpening || !find("start").hidden) && start.check(status);
+  await Promise.all([offers, members.show(status.health), history.show(events.show())]);
 }
 
 function showNode(status) {

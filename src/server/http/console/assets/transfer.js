@@ -1,4 +1,4 @@
-// The Backup and Restore pages.
+// The pages "Backup" and "Load a file".
 
 import { DATABASE, address, post } from "./api.js";
 import { find, report } from "./elements.js";
@@ -45,13 +45,13 @@ async function restore(event) {
   if (!await confirmAction(title, text, "Replace")) return;
   const button = event.target.querySelector("button");
   button.disabled = true;
-  await report(find("restore-message"), "Restoring, please wait ...", async () => {
+  await report(find("restore-message"), "Loading, please wait ...", async () => {
     const options = { type: "application/octet-stream" };
     const body = await post(boots ? "boot" : "db/load?replace", file, options);
     const response = body.trim() ? parse(body) : {};
     const error = response.error || response.results?.find((result) => result.error)?.error;
     if (error) throw new Error(error);
-    return "Restored.";
+    return `Loaded ${file.name}.`;
   });
   button.disabled = false;
 }
