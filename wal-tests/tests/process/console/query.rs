@@ -205,7 +205,7 @@ fn empty_database_offers_a_sample_whose_views_are_links() {
             it.shows("#verdicts .soft strong", &neutral);
             it.click("#start-connect");
             let url = format!("http://{}/", it.address);
-            it.shows("#snippets pre:first-of-type", &[&url]);
+            it.shows("#snippets pre:first-of-type", &[url.as_str()]);
             it.click("#connect form button");
             it.click("#start-create");
             it.shows("#page-title", &["Query"]);

@@ -197,4 +197,6 @@ fn cell_keeps_its_input_after_a_conflict(it: &mut Console) {
     it.save("The row has been deleted");
     let kept = it.page.evaluate("document.activeElement.value");
     assert_eq!(kept, Ok(json!("late")));
+    it.click("#row-cancel");
+    it.shows("#rows-count", &["0 rows"]);
 }

@@ -20,7 +20,9 @@ function verdict(title, promises, reason) {
   const icon = svgElement("svg", { class: "icon", viewBox: "0 0 18 18" });
   icon.append(svgElement("path", { d: `M9 1.5a7.5 7.5 0 1 0 .01 0${mark}` }));
   const text = element("strong", [element("span", title), ": ", element("span", value)]);
-  const node = element("div", [icon, text, reason && element("p", reason)], `promise ${color}`);
+  // A line must not break inside a flag.
+  const parts = reason?.split(/(--[a-z-]+)/).map((it, at) => (at % 2 ? element("code", it) : it));
+  const node = element("div", [icon, text, parts && element("p", parts)], `promise ${color}`);
   return Object.assign(node, { title: text.textContent });
 }
 

@@ -25,7 +25,7 @@ const UNKNOWN = "The outcome is unknown. For ten minutes, it is safe to try the 
 const [dialog, controls, message] = ["row", "row-controls", "row-message"].map(find);
 // The `table`, its `fields`, the callback `done`, and for an existing row its `key`, `row` and
 // `where`, and the `cell` if only one is edited. It has a `requestId` while the outcome of a write
-// is unknown.
+// is unknown, and `isStale` once a conflict has shown that the grid is out of date.
 let state = null;
 
 export function prepare() {
@@ -48,7 +48,10 @@ export function prepare() {
     // A key that is held down must not answer a conflict.
     if (!event.repeat && !closeUnchangedCell()) find("row-save").click();
   });
-  dialog.addEventListener("mousedown", ({ target }) => target === dialog && closeUnchangedCell());
+  dialog.addEventListener("mousedown", ({ target, detail: clicks }) => {
+    if (target === dialog && clicks === 1) closeUnchangedCell();
+  });
+  dialog.addEventListener("close", () => !dialog.open && state.isStale && state.done(""));
   new ResizeObserver(place).observe(dialog);
   addEventListener("resize", place);
   dialog.addEventListener("cancel", (event) => controls.disabled && event.preventDefault());
@@ -62,8 +65,8 @@ function closeUnchangedCell() {
 
 // Moves the editor of a cell over that cell, but keeps it inside the window.
 function place() {
-  dialog.style.inset = "";
-  if (!state?.cell) return;
+  if (!state?.cell) dialog.style.inset = "";
+  if (!state?.cell?.isConnected) return;
   const { top, left } = state.cell.getBoundingClientRect();
   const { clientWidth, clientHeight } = document.documentElement;
   const inside = (wanted, max) => `${Math.max(0, Math.min(wanted - 6, max - 8))}px`;
@@ -252,7 +255,8 @@ async function submit(sql, verb) {
       { "Idempotency-Key": state.requestId });
     state.requestId = null;
     if (result.error) throw new Error(result.error);
-    if (result.rows_affected === 1) {
+    state.isStale = result.rows_affected !== 1;
+    if (!state.isStale) {
       dialog.close();
       state.done(`${verb} 1 row.`);
     } else {
