@@ -52,6 +52,9 @@ fn start(containers: &[Container]) {
         cluster.wait_all_ready();
     }
     let _ = cluster.assert_identical();
+    let status = wal_tests::process::run(&["status", "-host", cluster.address(0)]);
+    let status = String::from_utf8_lossy(&status.stdout);
+    assert!(status.contains("could start empty"), "{status}");
     cluster.assert_healthy_logs();
 }
 

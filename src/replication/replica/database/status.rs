@@ -107,12 +107,15 @@ impl Monitor<'_> {
         is_outside && has_limit && search.started.elapsed() > search.timeout
     }
 
-    /// Whether this node would start an empty cluster if it lost its data.
+    /// Whether to warn that this node would start an empty cluster if it lost its data.
     #[must_use]
     pub fn may_start_empty(self) -> bool {
         let (membership, options) = (&self.slot.membership, &self.slot.options);
         let is_protected = options.cluster_exists || options.is_archived || options.replica;
-        membership.search.bootstraps(&membership.member.raft_addr) && !is_protected
+        let addr = &membership.member.raft_addr;
+        // A cluster that cannot leave one machine is for development.
+        let is_local = addr.starts_with("localhost:") || addr.starts_with("127.");
+        membership.search.bootstraps(addr) && !is_protected && !is_local
     }
 
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).

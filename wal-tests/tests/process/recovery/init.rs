@@ -101,11 +101,6 @@ fn nodes_wait_for_all_founders_and_never_start_empty_again() {
     cluster.start_node(2);
     cluster.wait_ready(2);
     assert_contains(&init(&cluster, &[]).unwrap(), "already exists");
-    let status = printed(&run(&["status", "-host", cluster.address(0)]));
-    assert!(
-        !format!("{status:?}").contains("could start empty"),
-        "{status:?}"
-    );
     let _ = cluster.assert_identical();
     assert_eq!(rows(&mut cluster), [1]);
 
