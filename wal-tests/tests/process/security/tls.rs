@@ -91,9 +91,7 @@ fn ping_needs_only_a_running_node() {
     let pings = || {
         ["http", "https"].map(|scheme| {
             let host = format!("{scheme}://{address}");
-            wal_tests::process::run(&["ping", "-host", &host])
-                .status
-                .success()
+            process::run(&["ping", "-host", &host]).status.success()
         })
     };
     assert_eq!(pings(), [true; 2]);
