@@ -43,6 +43,7 @@ mod setup;
 mod shared_flags;
 mod store_flags;
 mod stores;
+mod switches;
 mod time_zone;
 mod timing_flags;
 mod transaction_flags;
@@ -86,7 +87,11 @@ pub(crate) fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     if let Err(error) = config_file::expand(&mut normalised, &definition) {
         return usage_error(&error);
     }
-    let line = match CommandLine::try_parse_from(std::iter::once(&program).chain(&normalised)) {
+    let resolved = match switches::resolve(&normalised, &definition) {
+        Ok(resolved) => resolved,
+        Err(error) => return usage_error(&error),
+    };
+    let line = match CommandLine::try_parse_from(std::iter::once(program).chain(resolved)) {
         Ok(line) => line,
         Err(error) if !output::is_json() => error.exit(),
         Err(error) if error.use_stderr() => {

@@ -20,6 +20,9 @@ pub(crate) enum ArgumentError {
     /// An unset shell variable must not turn a standby into a mount that always writes.
     #[error("no command follows `--`; name the command, or omit `--`")]
     EmptyCommand,
+    /// The value of a switch is neither true nor false.
+    #[error("--{name} takes true or false, not {value:?}")]
+    InvalidSwitch { name: String, value: String },
     /// A flag that needs a value is the last argument.
     #[error("flag needs an argument: --{0}")]
     NoValue(String),
@@ -191,7 +194,7 @@ fn flag(
         });
     };
     let value = match value {
-        None if known.is_require_equals_set() => None,
+        None if !known.get_action().takes_values() || known.is_require_equals_set() => None,
         None => Some(
             rest.next()
                 .ok_or_else(|| ArgumentError::NoValue(name.to_owned()))?,

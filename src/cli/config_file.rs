@@ -164,7 +164,8 @@ mod tests {
         let mut all = given.clone();
         let shown = |text: String| text.replace(dir.path().to_str().unwrap(), "DIR");
         expand(&mut all, &CommandLine::command()).map_err(|error| shown(error.to_string()))?;
-        let line = std::iter::once("wallaby".into()).chain(all.clone());
+        let resolved = crate::cli::switches::resolve(&all, &CommandLine::command()).unwrap();
+        let line = std::iter::once("wallaby".into()).chain(resolved);
         CommandLine::try_parse_from(line).unwrap_or_else(|error| panic!("{error}"));
         all.retain(|word| !given.contains(word));
         all.sort();

@@ -5,7 +5,6 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
-use wallaby_client::switch;
 
 use clap::builder::TypedValueParser as _;
 
@@ -40,8 +39,7 @@ pub(crate) struct CommandLine {
     #[command(subcommand)]
     pub(crate) command: Command,
     /// Print results, warnings and errors as JSON.
-    #[arg(long, global = true, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, global = true)]
     pub(crate) json: bool,
 }
 
@@ -50,7 +48,7 @@ pub(crate) struct CommandLine {
 pub(crate) enum Command {
     /// Run a node. As in rqlited, flags take one or two dashes and precede the data directory.
     #[command(
-        mut_args = super::overview::hide_uncommon,
+        mut_args = super::overview::arrange,
         after_help = "These are the common flags. `wallaby serve --help` lists all flags.",
         after_long_help = "See also `wallaby help flags`."
     )]
@@ -138,8 +136,7 @@ pub(crate) enum Command {
 #[derive(clap::Args)]
 pub(crate) struct DemoFlags {
     /// Exit after the verification instead of running until Ctrl-C.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) once: bool,
     /// Keep the data and logs in a new subdirectory of DIR (default: remove them on exit).
     #[arg(long, value_name = "DIR")]
@@ -191,21 +188,14 @@ pub(crate) struct ServeFlags {
     /// The archive, automatic backups and automatic restore.
     #[command(flatten)]
     pub(crate) stores: StoreFlags,
-    /// Change data capture.
-    #[command(flatten)]
-    pub(crate) cdc: CdcFlags,
+    /// Enforce foreign key constraints.
+    #[arg(long)]
+    pub(crate) fk: bool,
     /// Comma-separated SQLite extensions to load: files, directories, or .zip and .tar.gz archives.
     /// Must be the same on every node.
     #[arg(long, value_name = "LIST", value_delimiter = ',',
         value_parser = clap::builder::OsStringValueParser::new().map(PathBuf::from))]
     pub(crate) extensions_path: Vec<PathBuf>,
-    /// WAL size that triggers a checkpoint; 0 disables this trigger.
-    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = parse_size::<u64>)]
-    pub(crate) raft_snap_wal_size: u64,
-    /// Enforce foreign key constraints.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
-    pub(crate) fk: bool,
     /// File with the shared secret that authenticates nodes; `wallaby keygen` creates one. Must be
     /// the same on every node.
     #[arg(long, value_name = "FILE")]
@@ -215,18 +205,20 @@ pub(crate) struct ServeFlags {
     pub(crate) node_tls: NodeTlsFlags,
     /// Allow a non-loopback Raft address without a cluster key or node certificates. Use only on a
     /// trusted network.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) insecure_cluster: bool,
+    /// Authentication, TLS and limits of the HTTP API.
+    #[command(flatten)]
+    pub(crate) http: HttpFlags,
     /// The memory limits.
     #[command(flatten)]
     pub(crate) memory: MemoryFlags,
     /// How long to wait at startup for another process to end its transaction.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(crate) db_open_wait: Duration,
-    /// Authentication, TLS and limits of the HTTP API.
+    /// Change data capture.
     #[command(flatten)]
-    pub(crate) http: HttpFlags,
+    pub(crate) cdc: CdcFlags,
     /// Interval between the leader's heartbeats (default: 90ms).
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) raft_heartbeat_timeout: Option<Duration>,
@@ -247,13 +239,15 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "DURATION", default_value = "50ms", value_parser = parse_duration)]
     pub(crate) write_queue_timeout: Duration,
     /// Run each batch of queued writes as one transaction.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) write_queue_tx: bool,
     /// Maximum total size of the pages that one transaction may change. A larger transaction is
     /// rolled back with an error.
     #[arg(long, value_name = "SIZE", default_value = "4GiB", value_parser = parse_size::<u64>)]
     pub(crate) max_transaction_bytes: u64,
+    /// WAL size that triggers a checkpoint; 0 disables this trigger.
+    #[arg(long, value_name = "SIZE", default_value = "32MiB", value_parser = parse_size::<u64>)]
+    pub(crate) raft_snap_wal_size: u64,
     /// Maximum size of a Raft log entry. A larger transaction is replicated in chunks.
     #[arg(long, value_name = "SIZE", default_value = "2MiB", value_parser = parse_size::<usize>)]
     pub(crate) entry_bytes: usize,
@@ -286,15 +280,13 @@ pub(crate) struct ServeFlags {
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub(crate) log_format: LogFormat,
     /// Check the flags and their configuration files, and exit. The node may be running.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) check_config: bool,
     /// Kill this process when its parent, which must have this process ID, exits.
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with_parent: Option<u32>,
     /// Print the versions of Wallaby, SQLite and openraft, then exit.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) version: bool,
     /// Intervals, timeouts and retry counts.
     #[command(flatten)]

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::time::Duration;
-use wallaby_client::switch;
 
 use crate::cli::flag_values::parse_duration;
 use crate::cli::otlp_flags::OtlpFlags;
@@ -31,8 +30,7 @@ pub(crate) struct HttpFlags {
     #[arg(long, value_name = "FILE")]
     pub(crate) http_ca_cert: Option<PathBuf>,
     /// Require a client certificate signed by a CA in --http-ca-cert (mutual TLS).
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) http_verify_client: bool,
     /// Common name that client certificates must have.
     #[arg(
@@ -70,21 +68,18 @@ pub(crate) struct HttpFlags {
     pub(crate) libsql_timeout: Duration,
     /// Report a failed constraint to libSQL clients with its extended code, such as
     /// `SQLITE_CONSTRAINT_UNIQUE`. Payload needs it to recognize a duplicate.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) libsql_extended_codes: bool,
     /// Let libSQL clients write strings in double quotes. A misspelled column then becomes a string
     /// too, which can destroy data in a migration.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) libsql_double_quoted_strings: bool,
     /// Log SQL requests slower than this, with the start of their SQL but no values; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]
     pub(crate) log_slow: Duration,
     /// Keep literals and comments in the slow query log. Bound parameters are never logged.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) log_slow_literals: bool,
     /// OpenTelemetry export.
     #[command(flatten)]

@@ -14,21 +14,18 @@ use crate::cli::flag_values::parse_timeout;
 pub(crate) struct MemberFlags {
     /// Join as a read replica, which has a full copy of the database but does not vote. Applies
     /// only when the node first joins.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) raft_non_voter: bool,
     /// From 0 to 255. Leaders hand over to a healthy voter with a higher value, so give the highest
     /// to the nodes near the application.
     #[arg(long, value_name = "N", default_value_t = 0)]
     leader_priority: u8,
     /// Deprecated: a node without data joins, restores, or waits for `wallaby init`.
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long, hide = true)]
     pub(crate) cluster_exists: bool,
     /// Start at a new address with a data directory that was copied from a crashed node. The
     /// original must never start again.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) confirm_move: bool,
     /// Join again if this node was removed and is restarted with --join. With false, a removed node
     /// stays out until its data directory is emptied.
@@ -36,12 +33,10 @@ pub(crate) struct MemberFlags {
         default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
     pub(crate) rejoin: bool,
     /// Shut down Raft on this node when it is removed from the cluster.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) raft_remove_shutdown: bool,
     /// Remove this node from the cluster when it shuts down.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub(crate) raft_cluster_remove_shutdown: bool,
     /// How long a voter may be unreachable before the leader removes it; 0 never removes it.
     #[arg(long, value_name = "DURATION", default_value = "0h", value_parser = parse_timeout)]

@@ -11,7 +11,7 @@ use std::{fs, io, thread};
 use serde_json::json;
 use tokio::sync::watch;
 use tracing::level_filters::LevelFilter;
-use wallaby_client::{ClientError, ClusterFlags, output, switch};
+use wallaby_client::{ClientError, ClusterFlags, output};
 use wallaby_host::{DatabaseError, DatabaseName};
 use wallaby_mount::{
     BoxError, ClusterConfig, CommandConfig, DEFAULT_DATABASE, Loader, MountConfig, MountError,
@@ -42,17 +42,13 @@ pub(crate) struct MountFlags {
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Give other users access, according to the owner, group and mode of PATH.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     allow_other: bool,
     /// Start the command as a new application on an empty database, unless PATH has a record.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     create: bool,
     /// Record that PATH belongs to this database and its application, and exit without mounting.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL",
-        conflicts_with = "command")]
+    #[arg(long, conflicts_with = "command")]
     rebind: bool,
     /// URL of the command that responds with a status below 400 while it works.
     #[arg(long, value_name = "URL", requires = "command")]

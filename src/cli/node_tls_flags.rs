@@ -2,7 +2,6 @@
 //! names and meanings are rqlited's.
 
 use std::path::PathBuf;
-use wallaby_client::switch;
 
 use wallaby_transport::CertificateOptions;
 
@@ -22,13 +21,11 @@ pub(crate) struct NodeTlsFlags {
     #[arg(long, value_name = "FILE")]
     node_ca_cert: Option<PathBuf>,
     /// Do not verify the certificates of the nodes that this node connects to.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     node_no_verify: bool,
     /// Require connecting nodes to present a certificate signed by a CA in --node-ca-cert. Without
     /// this, anyone who can reach the Raft address can act as a node.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     node_verify_client: bool,
     /// Server name to verify when connecting to other nodes (default: the host in their address).
     #[arg(

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::time::Duration;
-use wallaby_client::switch;
 
 use wallaby_http::OtlpOptions;
 use wallaby_transport::ClientTls;
@@ -22,12 +21,10 @@ pub(crate) struct OtlpFlags {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     otlp_interval: Duration,
     /// Connect to the collector without TLS.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     otlp_insecure: bool,
     /// Do not verify the collector's certificate.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     otlp_no_verify: bool,
     /// CA certificates (PEM) for verifying the collector (default: the system's trust store).
     #[arg(long, value_name = "FILE")]

@@ -1,4 +1,4 @@
-//! The short help texts: the commands grouped by task, and the common flags of `serve`.
+//! The short help texts: the commands grouped by task, and the layout of the flags of `serve`.
 
 /// The output of `wallaby` without a command.
 pub(crate) const OVERVIEW: &str = "\
@@ -64,12 +64,43 @@ const COMMON_FLAGS: [&str; 16] = [
     "raft-adv-addr",
 ];
 
-/// Omits a flag from `wallaby serve -h` unless most deployments need it.
-pub(crate) fn hide_uncommon(flag: clap::Arg) -> clap::Arg {
-    if flag
-        .get_long()
-        .is_none_or(|name| COMMON_FLAGS.contains(&name))
-    {
+/// The headings of `wallaby serve --help`, each with the starts of the names of its flags. The
+/// first match counts.
+#[rustfmt::skip]
+const GROUPS: [(&str, &[&str]); 15] = [
+    ("Node and addresses", &["config", "check-config", "node-id", "http-addr", "http-adv-addr",
+        "raft-addr", "raft-adv-addr", "version"]),
+    ("Joining and discovery", &["join", "rejoin", "bootstrap-", "disco-"]),
+    ("Backups and point-in-time recovery", &["archive", "auto-backup", "auto-restore",
+        "cluster-name"]),
+    ("Authentication between nodes", &["cluster-key", "insecure-cluster", "node-"]),
+    ("Client authentication and HTTPS", &["auth", "http-cert", "http-key", "http-ca-cert",
+        "http-verify-", "http-allow-"]),
+    ("Named databases", &["database-", "zone"]),
+    ("HTTP timeouts", &["http-max-timeout", "http-header-timeout", "http-idle-timeout"]),
+    ("Memory", &["memory-", "db-max-", "spool-", "http-max-", "max-spill-"]),
+    ("Interactive transactions and libSQL clients", &["transaction-", "libsql-"]),
+    ("SQLite", &["fk", "extensions-", "db-open-", "max-transaction-", "auto-"]),
+    ("Queued writes", &["write-queue-"]),
+    ("Change data capture", &["cdc-"]),
+    ("Checkpoints, the Raft log and scrubbing", &["raft-snap", "entry-", "log-tail",
+        "log-catch-up", "log-segment", "snapshot-", "scrub-"]),
+    ("Logging and telemetry", &["log-", "raft-log-level", "otlp-"]),
+    ("Membership and elections", &["raft-", "leader-", "confirm-move", "cluster-connect-"]),
+];
+
+/// Puts a flag of `serve` under its heading, and omits it from `-h` unless most nodes need it.
+pub(crate) fn arrange(mut flag: clap::Arg) -> clap::Arg {
+    let Some(name) = flag.get_long() else {
+        return flag;
+    };
+    let is_common = COMMON_FLAGS.contains(&name);
+    let mut groups = GROUPS.iter();
+    let group = groups.find(|(_, starts)| starts.iter().any(|start| name.starts_with(start)));
+    if let (None, Some((heading, _))) = (flag.get_help_heading(), group) {
+        flag = flag.help_heading(*heading);
+    }
+    if is_common {
         return flag;
     }
     // The man page describes such a flag only if it has a long help text.
@@ -109,6 +140,15 @@ mod tests {
             .lines()
             .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         assert_eq!(listed.collect::<BTreeSet<_>>(), defined);
+    }
+
+    #[test]
+    fn every_flag_of_serve_has_a_heading() {
+        let program = CommandLine::command();
+        for flag in program.find_subcommand("serve").unwrap().get_arguments() {
+            let is_listed = !flag.is_hide_set() && !flag.is_positional();
+            assert!(!is_listed || flag.get_help_heading().is_some(), "{flag:?}");
+        }
     }
 
     #[test]

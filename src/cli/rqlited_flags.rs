@@ -4,8 +4,7 @@
 //! Each flag in [`COMPAT_FLAGS`] is ignored with a warning.
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
-use wallaby_client::{InvalidSwitch, switch};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::cli::flag_values::{DurationError, parse_timeout};
 
@@ -60,12 +59,7 @@ impl CompatFlag {
         let argument = argument.help_heading(IGNORED_HEADING);
         let argument = match self.kind {
             Kind::Duration => argument.value_name("DURATION").value_parser(duration),
-            Kind::Switch => argument
-                .value_name("BOOL")
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true")
-                .value_parser(boolean),
+            Kind::Switch => argument.action(ArgAction::SetTrue),
             Kind::Text => argument.value_name("TEXT"),
         };
         if self.default.is_empty() {
@@ -107,10 +101,6 @@ fn duration(text: &str) -> Result<String, DurationError> {
     parse_timeout(text).map(|_| text.to_owned())
 }
 
-fn boolean(text: &str) -> Result<String, InvalidSwitch> {
-    switch(text).map(|_| text.to_owned())
-}
-
 const fn row(
     name: &'static str,
     default: &'static str,
@@ -131,7 +121,7 @@ const PROFILES: &str = "there is no Go runtime to profile; use perf or a similar
 
 #[rustfmt::skip]
 static COMPAT_FLAGS: [CompatFlag; 7] = [
-    row("compress-snap-transport", "false", Kind::Switch,
+    row("compress-snap-transport", "", Kind::Switch,
         "a lagging node receives only the pages that differ"),
     row("cpu-profile", "", Kind::Text, PROFILES),
     row("mem-profile", "", Kind::Text, PROFILES),

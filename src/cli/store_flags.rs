@@ -56,8 +56,7 @@ pub(crate) struct StoreFlags {
     #[arg(long, hide = true, value_name = "NAME")]
     auto_restore_name: Option<ClusterName>,
     /// Deprecated: the restore is a recovery.
-    #[arg(long, hide = true, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = wallaby_client::switch, value_name = "BOOL")]
+    #[arg(long, hide = true)]
     auto_restore_replaces: bool,
     /// Name that the archive and automatic backups record. A cluster with another name, or none,
     /// can neither write to them nor restore from them. Must be the same on every voter.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
-use wallaby_client::{output, switch};
+use wallaby_client::output;
 use wallaby_http::auth::users::Users;
 use wallaby_runtime::auth::{Permission, UserDatabases};
 
@@ -54,8 +54,7 @@ struct Login {
     #[arg(value_parser = parse_name)]
     name: String,
     /// Generate a password and print it, instead of reading one from a prompt or from stdin.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     generate: bool,
 }
 

@@ -18,7 +18,6 @@ use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
 use crate::output::report;
-use crate::switch::switch;
 use crate::transfer;
 
 /// The flags of `wallaby backup`.
@@ -28,23 +27,19 @@ pub struct BackupFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Write an SQL dump instead of a SQLite database file.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub sql: bool,
     /// Back up only these tables (comma-separated). Implies --sql.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub tables: Option<Vec<String>>,
     /// Compact the backup with VACUUM, which removes free pages.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub vacuum: bool,
     /// Compress the backup with gzip.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub compress: bool,
     /// Overwrite the output file if it exists.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub replace: bool,
     /// Output file, or `-` for stdout.
     pub file: PathBuf,

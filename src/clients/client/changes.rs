@@ -10,7 +10,6 @@ use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::output::{print_line, report};
-use crate::switch::switch;
 
 /// The flags of `wallaby changes`.
 #[derive(clap::Args)]
@@ -19,9 +18,7 @@ pub struct ChangesFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Keep printing new changes until Ctrl-C, and reconnect if the node fails.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL",
-        conflicts_with = "action")]
+    #[arg(long, conflicts_with = "action")]
     pub follow: bool,
     /// Start after this position, or at `start` or `now` (default: now with --follow, else start).
     #[arg(long, value_name = "POSITION", conflicts_with = "action")]

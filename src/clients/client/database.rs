@@ -35,8 +35,7 @@ enum Action {
     /// List the databases, without waking any.
     List {
         /// List the deleted databases that can still be brought back.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         deleted: bool,
     },
     /// Show the state, URL, nodes and size of a database.
@@ -49,12 +48,10 @@ enum Action {
         /// Name of the database.
         name: String,
         /// Also destroy its files and its archive, so that it cannot be brought back.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         purge: bool,
         /// Delete without asking for confirmation.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         yes: bool,
     },
     /// Bring back the most recently deleted database of a name.

@@ -15,7 +15,6 @@ use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
 use crate::extraction;
 use crate::output::{print_json, print_line};
-use crate::switch::switch;
 use crate::transfer;
 
 /// The flags of `wallaby import`.
@@ -25,8 +24,7 @@ pub struct ImportFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Replace the whole database with the file; with --tables, replace only those tables.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub replace: bool,
     /// Load only these tables (comma-separated). Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]

@@ -15,15 +15,13 @@ use crate::escape::escape_line;
 use crate::output::{note, report};
 use crate::prompt::confirm;
 use crate::status;
-use crate::switch::switch;
 
 /// The flags of `wallaby init`.
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("source").args(["recover", "copy"])))]
 pub struct InitFlags {
     /// Replace a lost cluster: restore its archive, keep its tokens, and continue to archive.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     recover: bool,
     /// Start as a copy of another cluster, whose tokens do not work here. The source is the URL of
     /// an archive, or the path of a backup on every node.
@@ -39,8 +37,7 @@ pub struct InitFlags {
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     wait_seconds: u64,
     /// Do not ask for confirmation.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     yes: bool,
     /// Connection settings.
     #[command(flatten)]

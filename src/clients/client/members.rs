@@ -19,13 +19,11 @@ pub struct MembersFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Do not ask for confirmation.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub yes: bool,
     /// Remove the node even if too few of the remaining voters are reachable, and without first
     /// moving its replicas of named databases.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub force: bool,
     /// Action to perform (default: list the members).
     pub action: Option<MembersAction>,

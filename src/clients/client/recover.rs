@@ -15,7 +15,6 @@ use crate::error::ClientError;
 use crate::escape::{escape, escape_line};
 use crate::output::{note, report};
 use crate::prompt::confirm;
-use crate::switch::switch;
 use crate::table::table;
 
 /// The flags of `wallaby recover`.
@@ -32,8 +31,7 @@ pub struct RecoverFlags {
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     wait_seconds: u64,
     /// Do not ask for confirmation.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     yes: bool,
     /// Connection settings.
     #[command(flatten)]

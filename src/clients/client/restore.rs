@@ -19,7 +19,6 @@ use crate::error::{ClientError, UsageError};
 use crate::escape::escape_line;
 use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;
-use crate::switch::switch;
 use crate::transfer::await_load;
 use crate::{database, import};
 
@@ -38,8 +37,7 @@ pub struct RestoreFlags {
 #[derive(clap::Args)]
 pub struct RestoreOptions {
     /// Overwrite existing data without asking for confirmation.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub yes: bool,
     /// The archived state to restore.
     #[command(flatten)]
@@ -49,8 +47,7 @@ pub struct RestoreOptions {
         "list", "tables", "output", "from"])]
     pub position: Option<String>,
     /// List an archive's timelines, recovery windows and gaps instead of restoring.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub list: bool,
     /// Restore only these tables (comma-separated), with their indexes and triggers, into the
     /// running cluster. Other tables are not changed.

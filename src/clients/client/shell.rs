@@ -69,12 +69,10 @@ pub struct ShellFlags {
     #[arg(long, value_name = "TEXT")]
     pub separator: Option<String>,
     /// Stop at the first error.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub bail: bool,
     /// Accept strings in double quotes. A mistyped column then becomes a string.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub double_quoted_strings: bool,
     /// Read consistency level: none, weak, linearizable, strong or auto.
     #[arg(long, value_name = "LEVEL", default_value = "weak")]

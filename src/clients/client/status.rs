@@ -20,7 +20,6 @@ use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::escape::escape_line;
 use crate::output::{note, report};
-use crate::switch::switch;
 use crate::table::table;
 
 /// How long `--wait` gives the nodes of `--host` to join. The list may also name former members.
@@ -33,15 +32,13 @@ pub struct StatusFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Wait until the cluster is healthy and every node has caught up, or until --stop passes.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub wait: bool,
     /// Like --wait, but give up after this time.
     #[arg(long, value_name = "SECONDS")]
     pub wait_seconds: Option<u64>,
     /// Also fail, or keep waiting, if there is advice: a warning that breaks no promise.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub strict: bool,
     /// Exit with status 0 only if this node can be stopped now, and say whether it can be wiped.
     /// `.` is the node of --host.

@@ -30,8 +30,7 @@ enum Action {
         /// Name of the database.
         name: String,
         /// Permit no writes.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         read_only: bool,
         /// How long the token is valid, such as 12h, 30d or 2w.
         #[arg(long, value_name = "DURATION", default_value = "never")]
@@ -48,8 +47,7 @@ enum Action {
         libsql_timeout: Option<String>,
         /// Run the transactions of libSQL clients as BEGIN CONCURRENT. The application must retry
         /// those that fail with a conflict.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         libsql_concurrent: bool,
     },
     /// Replace the signing key, which ends the tokens of all databases.
@@ -58,8 +56,7 @@ enum Action {
         #[arg(long, value_name = "DURATION")]
         grace: Option<String>,
         /// Do not ask for confirmation.
-        #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-            default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+        #[arg(long)]
         yes: bool,
     },
     /// Revoke all tokens of a database.

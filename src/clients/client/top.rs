@@ -12,7 +12,6 @@ use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::escape::escape;
 use crate::output::{is_json, print_line, report, warn};
-use crate::switch::switch;
 use crate::table::table;
 
 /// The flags of `wallaby top`.
@@ -29,16 +28,13 @@ pub struct TopFlags {
         value_parser = clap::value_parser!(u16).range(1..=1000))]
     limit: u16,
     /// Cover all databases.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     all: bool,
     /// Print once, instead of refreshing the terminal.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     once: bool,
     /// Discard the statistics on all nodes.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     reset: bool,
 }
 

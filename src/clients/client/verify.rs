@@ -14,7 +14,6 @@ use crate::archive_flags::{RestorePointFlags, print_windows, restored_json};
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::output::{note, warn};
-use crate::switch::switch;
 
 /// The flags of `wallaby verify`.
 #[derive(clap::Args)]
@@ -27,8 +26,7 @@ pub struct VerifyFlags {
     #[command(flatten)]
     pub cluster: ClusterFlags,
     /// Check the recovery window only for missing objects, instead of downloading every object.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "false",
-        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    #[arg(long)]
     pub quick: bool,
     /// The URL of the archive, as in --archive (default: the cluster's, through a node).
     pub archive: Option<String>,

@@ -107,7 +107,9 @@ fn help_lists_every_flag_with_its_default() {
         let text = entry.split_whitespace().collect::<Vec<_>>().join(" ");
         let shown = text.split("[default: ").nth(1);
         let shown = shown.and_then(|rest| rest.split(']').next());
-        assert_eq!(shown, flag.default.as_deref(), "{named}: {text}");
+        // A switch that is off by default is shown as its name alone.
+        let expected = flag.default.as_deref().filter(|value| *value != "false");
+        assert_eq!(shown, expected, "{named}: {text}");
     }
 }
 

@@ -1,9 +1,8 @@
 //! Output modes, with the same names as in `sqlite3`.
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::error::ShellError;
-use crate::switch::switch;
 
 /// An output mode.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -98,13 +97,8 @@ impl clap::Args for ModeFlags {
                  or tabs. Each is also a flag, such as --csv",
             );
         let switches = MODES.map(|(name, _)| {
-            Arg::new(name)
-                .long(name)
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true")
-                .value_parser(switch)
-                .hide(true)
+            let switch = Arg::new(name).long(name).hide(true);
+            switch.action(ArgAction::SetTrue)
         });
         command.arg(mode).args(switches)
     }
