@@ -217,30 +217,19 @@ pub(crate) fn has_name(flag: &clap::Arg, name: &str) -> bool {
 
 /// The known flag with the smallest edit distance to `name`, unless more than half of it differs.
 pub(crate) fn nearest(name: &str, command: &clap::Command) -> Option<String> {
-    command
-        .get_arguments()
-        .filter(|each| !each.is_hide_set())
-        .filter_map(clap::Arg::get_long)
-        .map(|known| (edit_distance(name, known), known))
-        .min()
-        .filter(|(distance, known)| distance * 2 <= known.len())
-        .map(|(_, known)| known.to_owned())
+    let flags = command.get_arguments().filter(|each| !each.is_hide_set());
+    closest(name, flags.filter_map(clap::Arg::get_long), 2).map(str::to_owned)
 }
 
-/// The Levenshtein distance between two strings.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (line, wanted) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for (column, found) in to.iter().enumerate() {
-            let replaced = diagonal + usize::from(wanted != *found);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[to.len()]
+/// The name with the smallest edit distance to `word`, if at most one in `ratio` letters differs.
+pub(crate) fn closest<'a>(
+    word: &str,
+    names: impl Iterator<Item = &'a str>,
+    ratio: usize,
+) -> Option<&'a str> {
+    let distances = names.map(|name| (strsim::osa_distance(word, name), name));
+    let (distance, name) = distances.min()?;
+    (distance * ratio <= name.len()).then_some(name)
 }
 
 /// The "did you mean" suffix of the error message.

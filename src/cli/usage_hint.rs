@@ -7,6 +7,9 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use wallaby_client::import::is_sqlite;
+use wallaby_replica::has_other_files;
+
+use crate::cli::arguments::{closest, has_name};
 
 /// A likely mistake, with the command to run instead.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
@@ -18,28 +21,79 @@ pub(crate) enum UsageHint {
         path = file.display()
     )]
     NotADirectory { file: PathBuf, is_database: bool },
+    #[error("unknown command {word:?}; did you mean `wallaby {nearest}`?")]
+    MisspeltCommand { word: String, nearest: String },
     #[error(
-        "unknown command {0:?}, and no directory has this name. To create a new data directory, \
-         run `wallaby serve {0}`."
+        "unknown command {0:?}; to start a node with a new data directory of this name, run \
+         `wallaby serve {0}`"
     )]
     UnknownCommand(String),
+    #[error(
+        "unknown command {0:?}, and the directory of this name has other files than a node's; to \
+         start a node, run `wallaby serve NEW-DIRECTORY`"
+    )]
+    ForeignDirectory(String),
+    #[error("flags follow the command; start with `wallaby {0}`")]
+    FlagBeforeCommand(String),
 }
 
-/// Checks a command line that consists of one argument. Flags, an existing directory, or a path to
-/// a new one are a valid rqlited command line, and yield `None`.
+/// Checks a command line that names no command first. Yields `None` for those of rqlited: flags of
+/// `serve`, a path, or the name of a directory that is empty or a node's.
 pub(crate) fn explain(arguments: &[OsString], program: &clap::Command) -> Option<UsageHint> {
-    let [word] = arguments else { return None };
-    let text = word.to_str()?;
-    let path = Path::new(word);
-    if program.find_subcommand(text).is_some() || text.starts_with('-') || path.is_dir() {
+    let text = arguments.first()?.to_str()?;
+    if program.find_subcommand(text).is_some() {
         return None;
     }
+    if text.starts_with('-') {
+        return explain_flag(text, &arguments[1..], program);
+    }
+    let path = Path::new(text);
     if let Some(hint) = explain_file(path) {
         return Some(hint);
     }
-    let is_word = !text.contains(['/', '.', '~']);
-    is_word.then(|| UsageHint::UnknownCommand(text.to_owned()))
+    // A shell's completion adds the slash.
+    let word = text.trim_end_matches('/');
+    let is_foreign = !word.contains('/') && has_other_files(path).unwrap_or(false);
+    if !is_foreign && (path.is_dir() || text.contains(['/', '.', '~'])) {
+        return None;
+    }
+    let word = word.to_owned();
+    Some(match nearest_command(&word, program) {
+        Some(nearest) => UsageHint::MisspeltCommand { word, nearest },
+        None if is_foreign => UsageHint::ForeignDirectory(word),
+        None => UsageHint::UnknownCommand(word),
+    })
 }
+
+/// Recognizes `wallaby --host a status`, whose flag belongs to the command and not to `serve`.
+fn explain_flag(flag: &str, rest: &[OsString], program: &clap::Command) -> Option<UsageHint> {
+    let name = flag.trim_start_matches('-').split('=').next()?;
+    let has_flag =
+        |command: &clap::Command| command.get_arguments().any(|known| has_name(known, name));
+    let command = rest.iter().find_map(|word| program.find_subcommand(word))?;
+    (has_flag(command) && !has_flag(program.find_subcommand("serve")?))
+        .then(|| UsageHint::FlagBeforeCommand(command.get_name().to_owned()))
+}
+
+fn nearest_command(word: &str, program: &clap::Command) -> Option<String> {
+    let synonym = SYNONYMS.iter().find(|(other, _)| *other == word);
+    let commands = program.get_subcommands().filter(|it| !it.is_hide_set());
+    let names = commands.map(clap::Command::get_name);
+    // The limit is stricter than for flags, because the word may be meant as a directory.
+    let nearest = synonym.map(|(_, name)| *name);
+    nearest.or_else(|| closest(word, names, 3)).map(Into::into)
+}
+
+/// What other programs call our commands.
+const SYNONYMS: [(&str, &str); 7] = [
+    ("db", "database"),
+    ("dump", "backup"),
+    ("load", "import"),
+    ("nodes", "members"),
+    ("run", "serve"),
+    ("sql", "shell"),
+    ("start", "serve"),
+];
 
 /// Returns a hint if the data directory `path` is a regular file.
 pub(crate) fn explain_file(path: &Path) -> Option<UsageHint> {
@@ -62,14 +116,24 @@ mod tests {
     }
 
     #[test]
-    fn hints_only_for_a_single_unknown_argument() {
-        let unknown = explained(&["start"]).unwrap();
-        assert!(unknown.contains("`wallaby serve start`"), "{unknown}");
+    fn hints_unless_rqlited_would_accept_the_line() {
+        let mistakes: [(&[&str], &str); 5] = [
+            (&["data"], "`wallaby serve data`"),
+            (&["stauts"], "did you mean `wallaby status`?"),
+            (&["databases", "list"], "did you mean `wallaby database`?"),
+            (&["sql", "--host", "a"], "did you mean `wallaby shell`?"),
+            (&["--host", "a", "status"], "start with `wallaby status`"),
+        ];
+        for (words, expected) in mistakes {
+            let hint = explained(words).unwrap();
+            assert!(hint.contains(expected), "{hint}");
+        }
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
         let file = explained(&[file]).unwrap();
         assert!(file.contains("wallaby import "), "{file}");
-        let known: [&[&str]; 5] = [
+        let known: [&[&str]; 6] = [
             &[],
+            &["-node-id", "1", "backup"],
             &["demo"],
             &["./data"],
             &["--version"],

@@ -37,17 +37,9 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
     fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
     expect_unused(dir)?;
     expect_supported(options)?;
-    // Only the node's user may read the database.
-    match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
-        // Container volumes are often writable but owned by another user.
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            let dir = dir.display();
-            tracing::warn!(
-                %dir,
-                "cannot restrict access: the data directory is owned by another user"
-            );
-        }
-        set => set.map_err(Error::io(format!("set permissions on {}", dir.display())))?,
+    // A directory with files is either restricted already, or shared with another program.
+    if !is_used(dir)? {
+        restrict_access(dir)?;
     }
     let name = node.name.as_deref();
     Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
@@ -58,6 +50,31 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
         tracing::warn!(dir = %raft.display(), %error, "cannot create the directory for peers.json");
     }
     Ok(())
+}
+
+/// Lets only the node's user enter the directory.
+fn restrict_access(dir: &Path) -> Result<(), Error> {
+    match fs::set_permissions(dir, fs::Permissions::from_mode(0o700)) {
+        // Container volumes are often writable but owned by another user.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let dir = dir.display();
+            tracing::warn!(
+                %dir,
+                "cannot restrict access: the data directory is owned by another user"
+            );
+            Ok(())
+        }
+        set => set.map_err(Error::io(format!("set permissions on {}", dir.display()))),
+    }
+}
+
+/// Whether `dir` has files, and is not the data directory of a node. Blocks.
+///
+/// # Errors
+///
+/// `Io` if the directory cannot be read.
+pub fn has_other_files(dir: &Path) -> Result<bool, Error> {
+    Ok(is_used(dir)? && !is_used(&dir.join(identity::FILE))?)
 }
 
 /// Keeps a node that has had users from starting without them by mistake. Blocks.

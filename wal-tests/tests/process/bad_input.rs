@@ -1,8 +1,8 @@
 //! Invalid requests, command lines and data directories produce clear errors and no side effects.
 
 use std::fs::OpenOptions;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use wal_tests::client::Outcome;
@@ -177,6 +177,40 @@ fn invalid_command_line_is_rejected_without_side_effects() {
         !dir.path().join("data").exists(),
         "the data directory was created"
     );
+}
+
+#[test]
+fn directory_with_other_files_needs_serve_and_keeps_its_mode() {
+    let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &[]);
+    let [shared, empty] = [0, 1].map(|node| cluster.data_dir(node).to_owned());
+    for dir in [&shared, &empty] {
+        std::fs::create_dir_all(dir).unwrap();
+        std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
+    }
+    std::fs::write(shared.join("schema.rb"), "").unwrap();
+    // The missing file ends a command line that is taken for `serve`.
+    let bare = |dir: &Path| {
+        let mut command = std::process::Command::new(process::binary());
+        command.current_dir(dir.parent().unwrap());
+        command.env("WALLABY_CONFIG", "missing.toml");
+        let output = command.arg(dir.file_name().unwrap()).output().unwrap();
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert!(bare(&shared).contains("has other files"));
+    assert!(bare(&empty).contains("missing.toml"));
+
+    cluster.start_node(0);
+    cluster.start_node(1);
+    cluster.wait_ready(0);
+    cluster.wait_ready(1);
+    let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(&shared), mode(&empty)), (0o755, 0o700));
+    for entry in std::fs::read_dir(&shared).unwrap() {
+        let path = entry.unwrap().path();
+        let is_private = mode(&path).trailing_zeros() >= 6;
+        assert!(is_private || path.ends_with("schema.rb"), "{path:?}");
+    }
+    assert!(bare(&shared).contains("missing.toml"));
 }
 
 #[test]
