@@ -177,16 +177,26 @@ fn exit_status<E: std::fmt::Display>(result: Result<(), E>) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     // If stderr is closed, the exit status still reports the failure.
-    let json = json!({ "error": error.to_string() });
+    let error = without_error_numbers(&error);
+    let json = json!({ "error": error });
     let line = output::select(format_args!("wallaby: {error}"), &json);
     let _ = log_output::Stderr.write_all(format!("{line}\n").as_bytes());
     log_output::flush();
     ExitCode::FAILURE
 }
 
+/// The message without the "(os error 2)" that Rust appends to the system's own description.
+fn without_error_numbers(error: &dyn std::fmt::Display) -> String {
+    let text = error.to_string();
+    let mut parts = text.split(" (os error ");
+    let first = parts.next();
+    let others = parts.map(|part| part.split_once(')').map_or(part, |(_, rest)| rest));
+    first.into_iter().chain(others).collect()
+}
+
 /// Prints a usage error, and returns exit status 2.
 fn usage_error(error: &dyn std::fmt::Display) -> ExitCode {
-    let text = format!("wallaby: {error}\nSee `wallaby --help`.");
-    output::diagnose(text, &json!({ "error": error.to_string() }));
+    let error = without_error_numbers(error);
+    output::diagnose(format!("wallaby: {error}"), &json!({ "error": error }));
     ExitCode::from(2)
 }

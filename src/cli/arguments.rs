@@ -9,7 +9,7 @@ use std::ffi::{OsStr, OsString};
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum ArgumentError {
     /// rqlited's rule and wording. A flag after the data directory would be silently ignored.
-    #[error("arguments after data directory ({0}) are not accepted")]
+    #[error("arguments after data directory ({0}) are not accepted; put the directory last")]
     AfterDataDirectory(String),
     /// Without the separator, the flags of a mount's command would be taken for the mount's own.
     #[error(
@@ -30,7 +30,10 @@ pub(crate) enum ArgumentError {
     #[error("flag is not valid UTF-8: {0}")]
     NotUtf8(String),
     /// The subcommand has no such flag.
-    #[error("unknown flag --{name} for `wallaby {command}`{}", suggestion(nearest))]
+    #[error(
+        "unknown flag --{name} for `wallaby {command}`; {}",
+        suggestion(command, nearest)
+    )]
     UnknownFlag {
         /// The subcommand.
         command: String,
@@ -232,11 +235,12 @@ pub(crate) fn closest<'a>(
     (distance * ratio <= name.len()).then_some(name)
 }
 
-/// The "did you mean" suffix of the error message.
-fn suggestion(nearest: &Option<String>) -> String {
-    nearest
-        .as_ref()
-        .map_or_else(String::new, |known| format!("; did you mean --{known}?"))
+/// The remedy for an unknown flag.
+fn suggestion(command: &str, nearest: &Option<String>) -> String {
+    match nearest {
+        Some(known) => format!("did you mean --{known}?"),
+        None => format!("`wallaby {command} --help` lists the flags"),
+    }
 }
 
 #[cfg(test)]
@@ -288,13 +292,15 @@ mod tests {
             &["--fk=false", "data"],
             Ok(&["serve", "--fk=false", "--", "data"]),
         );
-        let trailing = "arguments after data directory (data) are not accepted";
+        let trailing =
+            "arguments after data directory (data) are not accepted; put the directory last";
         check(&["-fk", "false", "data"], Err(trailing));
     }
 
     #[test]
     fn data_directory_must_be_last() {
-        let trailing = "arguments after data directory (-fk more) are not accepted";
+        let trailing =
+            "arguments after data directory (-fk more) are not accepted; put the directory last";
         check(&["data", "-fk", "more"], Err(trailing));
         check(&["--", "-data"], Ok(&["serve", "--", "-data"]));
     }
@@ -331,7 +337,10 @@ mod tests {
         );
         check(
             &["-zzzzzzzzzzzzzz", "data"],
-            Err("unknown flag --zzzzzzzzzzzzzz for `wallaby serve`"),
+            Err(
+                "unknown flag --zzzzzzzzzzzzzz for `wallaby serve`; `wallaby serve --help` lists \
+                 the flags",
+            ),
         );
     }
 

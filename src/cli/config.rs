@@ -252,6 +252,8 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
     if flags.http_addr == flags.raft_addr || http_adv == raft_adv {
         return Err(ConfigError::Conflict("HTTP and Raft addresses must differ"));
     }
+    // A first listen address of 0.0.0.0 needs up to three more flags, so name them all at once.
+    let mut missing = Vec::new();
     for (protocol, addr, flag) in [
         ("HTTP", http_adv, "http-addr or --http-adv-addr"),
         ("Raft", raft_adv, "raft-addr or --raft-adv-addr"),
@@ -261,7 +263,7 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
             .map_or(addr.as_str(), |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
-            return Err(ConfigError::NotRoutable {
+            missing.push(ConfigError::NotRoutable {
                 protocol,
                 host: host.to_owned(),
                 flag,
@@ -280,14 +282,17 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
             })?
             .collect();
         if !resolved.iter().all(|addr| addr.ip().is_loopback()) {
-            return Err(ConfigError::Conflict(
+            missing.push(ConfigError::Conflict(
                 "a non-loopback Raft address needs --cluster-key FILE (create one with `wallaby \
                  keygen`), or --node-cert and --node-key, or --insecure-cluster on a trusted \
                  network",
             ));
         }
     }
-    Ok(())
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(ConfigError::Several(missing))
 }
 
 /// Checks sizes and counts against the limits of the formats and of the machine.

@@ -26,8 +26,11 @@ pub(crate) enum ConfigError {
         source: ValueError,
     },
     /// No data directory was given.
-    #[error("data directory path is required")]
+    #[error("data directory path is required, as in `wallaby serve data`")]
     MissingDataDir,
+    /// Several flags are missing, each for its own reason.
+    #[error("{}", Vec::from_iter(.0.iter().map(Self::to_string)).join("\n"))]
+    Several(Vec<Self>),
     /// An advertised address is a wildcard address, such as 0.0.0.0.
     #[error("advertised {protocol} address is not routable ({host}), specify it via --{flag}")]
     NotRoutable {

@@ -62,7 +62,7 @@ pub(crate) enum Command {
     Backup(wallaby_client::backup::BackupFlags),
     /// Print the change feed, or manage change data capture with `enable`, `disable` and `status`.
     Changes(wallaby_client::changes::ChangesFlags),
-    /// Create, list, fork and delete named databases.
+    /// Create, list, restore and delete named databases, or copy one with `create --fork`.
     Database(wallaby_client::database::DatabaseFlags),
     /// Run a local three-node cluster, kill its leader, and verify that the nodes stay identical.
     Demo(DemoFlags),

@@ -1,17 +1,29 @@
 //! `wallaby keygen`: generates a cluster key file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use wallaby_client::output;
 use wallaby_transport::{ClusterKey, TransportError};
+
+/// The reason no key was written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum KeygenError {
+    #[error("{} already exists, and a cluster may be using it; name a new file", .0.display())]
+    Exists(PathBuf),
+    #[error(transparent)]
+    Key(#[from] TransportError),
+}
 
 /// Writes a new key to `file`, readable only by its owner, and prints instructions.
 ///
 /// # Errors
 ///
 /// The file already exists (it may hold the key of a running cluster), or cannot be written.
-pub(crate) fn run(file: &Path) -> Result<(), TransportError> {
+pub(crate) fn run(file: &Path) -> Result<(), KeygenError> {
+    if file.exists() {
+        return Err(KeygenError::Exists(file.to_owned()));
+    }
     ClusterKey::generate()?.write_new(file)?;
     let text = format!(
         "Wrote {0}. Copy it to every node and start each with --cluster-key {0}. Keep it secret: \

@@ -14,7 +14,7 @@ Get started:
   help           Read or search the manual
 Work with data:
   import         Load a SQLite file or an SQL dump
-  database       Create, list, fork, restore and delete databases
+  database       Create or copy, list, restore and delete databases
   mount          Mount a database as a file
   lease          Move a mounted application to a standby
   changes        Print the change feed

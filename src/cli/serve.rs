@@ -49,7 +49,7 @@ pub(crate) enum ServeError {
     #[error(transparent)]
     Http(#[from] HttpFileError),
     /// The HTTP address cannot be bound.
-    #[error("cannot listen for HTTP on {addr}: {source}")]
+    #[error("cannot listen for HTTP on {addr}: {source}; choose another --http-addr")]
     Listen {
         /// `--http-addr`.
         addr: String,

@@ -24,7 +24,7 @@ pub(crate) enum UsageHint {
     #[error("unknown command {word:?}; did you mean `wallaby {nearest}`?")]
     MisspeltCommand { word: String, nearest: String },
     #[error(
-        "unknown command {0:?}; to start a node with a new data directory of this name, run \
+        "unknown command {0:?}; see `wallaby --help`. If you meant a new data directory, run \
          `wallaby serve {0}`"
     )]
     UnknownCommand(String),

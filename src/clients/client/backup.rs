@@ -109,7 +109,7 @@ pub(crate) fn save(
     bar.finish_and_clear();
     let saved = download.and_then(|response| {
         let (written, position) = response.content;
-        let bytes = written.map_err(ClientError::file(&partial))?;
+        let bytes = written.map_err(ClientError::file(file))?;
         fs::rename(&partial, file).map_err(ClientError::file(file))?;
         let file = file.display().to_string();
         let node = response.node;

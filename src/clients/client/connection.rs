@@ -226,6 +226,10 @@ fn classify<T>(error: ureq::Error) -> Attempt<T> {
             NotValidForNameContext { .. } => ConnectionError::CertificateName(error.into()),
             _ => ConnectionError::Certificate(error.into()),
         })
+    } else if let ureq::Error::Other(inner) = &error
+        && matches!(inner.downcast_ref(), Some(ConnectionError::NotTls))
+    {
+        Attempt::NotSent(ConnectionError::NotTls)
     } else if is_connect_error(&error) {
         Attempt::NotSent(ConnectionError::Http(error.into()))
     } else if matches!(error, ureq::Error::Protocol(_)) {

@@ -220,6 +220,9 @@ fn delete(
     purge: bool,
     is_confirmed: bool,
 ) -> Result<(String, Value), ClientError> {
+    if name == "default" {
+        return Err(UsageError::DeletingDefault.into());
+    }
     let which = match fetch(cluster, name) {
         Err(ClientError::Rejected {
             status: StatusCode::NOT_FOUND,

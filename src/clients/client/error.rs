@@ -9,6 +9,12 @@ use ureq::http::StatusCode;
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
+    /// The remedy of this error would overwrite a database, and the command names none of several.
+    #[error(
+        "{0}\nThe cluster has several databases, so also add --database NAME, or --database \
+         default for this one."
+    )]
+    AlsoNeedsDatabase(Box<Self>),
     /// The archive lacks the requested state, or its object store is unavailable.
     #[error(transparent)]
     Archive(#[from] wallaby_archive::Error),
@@ -109,6 +115,19 @@ pub enum ClientError {
          --host, or give the archive's URL"
     )]
     NoRelay(String),
+    /// The source of a load lacks a table of `--tables`.
+    #[error(
+        "{origin} has no table {name}; it has {}",
+        if available.is_empty() { "no tables".to_owned() } else { available.join(", ") }
+    )]
+    NoSuchTable {
+        /// The file, or the archived database.
+        origin: String,
+        /// The missing table.
+        name: String,
+        /// The tables of the source.
+        available: Vec<String>,
+    },
     /// Some members do not respond, and the operator has not named them as lost.
     #[error(
         "node {} does not respond. Start it if you can. If it is lost for good, make sure that it \
@@ -208,11 +227,7 @@ pub enum ClientError {
     #[error("no member is named {0:?}; use a name from the NODE column of `wallaby status`")]
     UnknownMember(String),
     /// No node responded; carries the URL and the failure of each.
-    #[error(
-        "cannot reach any node: {}; start a node (wallaby serve data), or give its address with \
-         --host HOST:PORT or WALLABY_HOST",
-        describe_failures(.0)
-    )]
+    #[error("cannot reach any node: {}", describe_failures(.0))]
     Unreachable(Vec<(String, ConnectionError)>),
     /// A flag or an argument is invalid.
     #[error(transparent)]
@@ -223,26 +238,38 @@ pub enum ClientError {
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The node's TLS certificate failed verification.
-    #[error("{0}; --ca-cert must name the node's certificate, or the CA that issued it")]
+    #[error(
+        "{}; --ca-cert must name the node's certificate, or the CA that issued it",
+        describe_http(.0)
+    )]
     Certificate(Box<ureq::Error>),
     /// The node's TLS certificate is for another host.
-    #[error("{0}; use a name that is in the subjectAltName of the node's --http-cert, or add one")]
+    #[error(
+        "{}; use a name that is in the subjectAltName of the node's --http-cert, or add one",
+        describe_http(.0)
+    )]
     CertificateName(Box<ureq::Error>),
     /// The node's TLS certificate has expired, or is not valid yet.
-    #[error("{0}; renew the node's --http-cert, unless this machine's clock is wrong")]
+    #[error(
+        "{}; renew the node's --http-cert, unless this machine's clock is wrong",
+        describe_http(.0)
+    )]
     CertificateDates(Box<ureq::Error>),
     /// A streamed response ended before its last line.
     #[error("the response ended early")]
     Closed,
     /// Connecting, sending or receiving failed.
-    #[error(transparent)]
+    #[error("{}", describe_http(.0))]
     Http(Box<ureq::Error>),
     /// The node has not been ready for a long time while the request was pending.
     #[error("the node has no leader; see `wallaby status`")]
     NoLeader,
     /// The response is not HTTP, as when a node with TLS rejects a plaintext request.
-    #[error("{0}; if the node uses TLS, give its address as --host https://HOST:PORT")]
-    NotHttp(Box<ureq::Error>),
+    #[error("the response is not HTTP; if the node uses TLS, use --host https://HOST:PORT")]
+    NotHttp(#[source] Box<ureq::Error>),
+    /// The response to a TLS handshake is not TLS.
+    #[error("this port does not use TLS; give its address as --host http://HOST:PORT")]
+    NotTls,
     /// The thread that sent the request panicked.
     #[error("the request thread panicked")]
     Panicked,
@@ -256,14 +283,22 @@ pub enum ConnectionError {
 pub enum UsageError {
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
-        "{0} is a backup file; --at, --index, --timeline, --archive-key, --cluster-name, --list \
-         and an output file apply to an archive. To restore the cluster's archive to this file, \
-         use --output {0}"
+        "{0} is a backup file, but the other arguments apply to an archive; to restore the \
+         cluster's archive to this file, use --output {0}"
     )]
     ArchiveOnly(String),
     /// A directory was given instead of a backup file or an archive URL.
     #[error("{path} is a directory; if it is an archive, use file://{path}", path = .0.display())]
     SourceIsDirectory(PathBuf),
+    /// `database delete default`.
+    #[error("the default database cannot be deleted; to empty it, drop its tables")]
+    DeletingDefault,
+    /// The shell was given a database file, as `sqlite3` would be.
+    #[error(
+        "{0} is a SQLite file, but the shell connects to a node; load the file with `wallaby \
+         import {0}`"
+    )]
+    FileAsStatement(String),
     /// The file to load is empty.
     #[error("{}: the file is empty", .0.display())]
     EmptyFile(PathBuf),
@@ -326,10 +361,13 @@ pub enum UsageError {
     CaFile(wallaby_transport::ClientTlsError),
     /// This user was given without a password, and the prompt failed.
     #[error(
-        "cannot read the password of {0} from a terminal: {1}; without a terminal, set \
-         WALLABY_USER={0}:PASSWORD and omit --user"
+        "cannot ask for the password of {0} without a terminal; set WALLABY_USER={0}:PASSWORD and \
+         omit --user"
     )]
-    NoPassword(String, io::Error),
+    NoPassword(String, #[source] io::Error),
+    /// `leader move` in a cluster with one voter.
+    #[error("the leader is the only voter; add another node with `wallaby members add`")]
+    NoOtherVoter,
     /// The file to load is a pipe, a device or a directory.
     #[error("{}: not a regular file; save the data to a file, and load that", .0.display())]
     NotRegularFile(PathBuf),
@@ -496,11 +534,25 @@ impl ClientError {
     }
 }
 
+/// Lists the failures, with a general remedy unless one of them has its own.
 fn describe_failures(failures: &[(String, ConnectionError)]) -> String {
+    use ConnectionError::{Closed, Http, Unresponsive};
+    let mut errors = failures.iter().map(|(_, error)| error);
+    let needs_remedy = errors.all(|error| matches!(error, Closed | Http(_) | Unresponsive));
+    let remedy = "start a node with `wallaby serve data`, or name a running one with --host";
     let failures = failures
         .iter()
         .map(|(url, error)| format!("{url}: {error}"));
-    failures.collect::<Vec<_>>().join("; ")
+    Vec::from_iter(failures.chain(needs_remedy.then(|| remedy.to_owned()))).join("; ")
+}
+
+/// ureq's text without the name of its variant.
+fn describe_http(error: &ureq::Error) -> String {
+    match error {
+        ureq::Error::Io(error) => error.to_string(),
+        ureq::Error::Timeout(ureq::Timeout::Connect) => "the connection timed out".to_owned(),
+        other => other.to_string(),
+    }
 }
 
 fn describe_rejection(url: &str, status: StatusCode, message: &str) -> String {

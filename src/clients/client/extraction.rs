@@ -7,7 +7,7 @@ use std::path::Path;
 use flate2::read::MultiGzDecoder;
 use tempfile::TempDir;
 use wallaby_archive::SourceFile;
-use wallaby_sql::{ExtractError, MAGIC, extract_tables};
+use wallaby_sql::{ExtractError, MAGIC, ValidationError, extract_tables};
 
 use crate::archive_flags::{scratch_dir, with_spinner};
 use crate::error::ClientError;
@@ -42,6 +42,13 @@ pub(crate) fn extract(
     });
     match extracted {
         Ok(directory) => Ok(Some(directory)),
+        Err(ExtractError::Invalid(ValidationError::NoSuchTable { name, available })) => {
+            Err(ClientError::NoSuchTable {
+                origin: file.display().to_string(),
+                name,
+                available,
+            })
+        }
         Err(ExtractError::Invalid(error)) => Err(ClientError::Load {
             message: error.to_string(),
             is_additive: false,

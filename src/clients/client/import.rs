@@ -49,7 +49,8 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     } else if (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
-        return Err(UsageError::WouldOverwrite(existing).into());
+        let error = UsageError::WouldOverwrite(existing).into();
+        return Err(with_missing_database(error, &flags.cluster));
     }
     print_json(&load(&cluster, file, tables, flags.replace, None, None)?);
     Ok(())
@@ -82,6 +83,20 @@ pub(crate) fn guard_default(
     Ok(())
 }
 
+/// Extends a request for confirmation, if [`guard_default`] would reject the confirmed command.
+pub(crate) fn with_missing_database(error: ClientError, flags: &ClusterFlags) -> ClientError {
+    let is_ambiguous = || -> Result<bool, ClientError> {
+        Ok(flags.database_name()?.is_none()
+            && Cluster::new(flags)?.database_and_members()?.0.is_none()
+            && !crate::database::names(&Cluster::for_admin(flags)?)?.is_empty())
+    };
+    // The user may lack the permission to list the databases.
+    if is_ambiguous().unwrap_or(false) {
+        return ClientError::AlsoNeedsDatabase(Box::new(error));
+    }
+    error
+}
+
 /// Describes what a load of these tables, or of a whole database, would overwrite.
 pub(crate) fn existing(
     cluster: &Cluster,
@@ -106,10 +121,7 @@ pub(crate) fn existing(
     // The name of a table lets the operator notice a forgotten --database.
     Ok(names.first().map(|first| match tables {
         Some(_) => format!("the existing table {} at {node}", names.join(", table ")),
-        None => format!(
-            "the database at {node}, which has {} tables and indexes, such as {first:?}",
-            names.len()
-        ),
+        None => format!("the database at {node}, which has tables such as {first:?}"),
     }))
 }
 
@@ -173,8 +185,13 @@ pub(crate) fn upload(
     let results = response.content["results"].as_array().into_iter().flatten();
     let mut parts = std::iter::once(&response.content).chain(results.clone());
     if let Some(message) = parts.find_map(|part| part["error"].as_str()) {
+        // A file of any other format fails with a syntax error, which alone would be puzzling.
+        let message = match is_sqlite(file) {
+            Ok(false) => format!("{}, read as SQL: {message}", file.display()),
+            _ => message.to_owned(),
+        };
         return Err(ClientError::Load {
-            message: message.to_owned(),
+            message,
             is_additive,
         });
     }

@@ -5,7 +5,7 @@ use ureq::http::Method;
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
-use crate::error::ClientError;
+use crate::error::{ClientError, UsageError};
 use crate::output::report;
 use crate::status::text;
 
@@ -39,11 +39,33 @@ pub fn run(flags: &LeaderFlags) -> Result<(), ClientError> {
             .node
             .as_ref()
             .map_or(json!({}), |name| json!({ "id": name }));
-        cluster.send_json(Method::POST, "/leader?wait", &successor)?;
+        let moved = cluster.send_json(Method::POST, "/leader?wait", &successor);
+        if moved.as_ref().is_err_and(ClientError::is_error_response)
+            && let Some(mistake) = find_mistake(&cluster, flags.node.as_deref())
+        {
+            return Err(mistake.into());
+        }
+        moved?;
     }
     let leader = cluster.json("/leader")?;
     let name = text(&leader["id"]);
     let address = text(&leader["api_addr"]);
     report(format_args!("{name} at {address}"), &leader);
     Ok(())
+}
+
+/// Explains a rejected transfer from the members, because the node's message is rqlite's.
+fn find_mistake(cluster: &Cluster, successor: Option<&str>) -> Option<UsageError> {
+    // A named database may have fewer replicas than the cluster has members.
+    let (None, nodes) = cluster.database_and_members().ok()? else {
+        return None;
+    };
+    let nodes = nodes["nodes"].as_array()?;
+    let members = Vec::from_iter(nodes.iter().map(|node| text(&node["id"])));
+    let voters = nodes.iter().filter(|node| node["voter"] == true).count();
+    match successor.map(str::to_owned) {
+        Some(name) if !members.contains(&name) => Some(UsageError::UnknownMember { name, members }),
+        None if voters == 1 => Some(UsageError::NoOtherVoter),
+        _ => None,
+    }
 }

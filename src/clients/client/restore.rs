@@ -84,7 +84,12 @@ impl RestoreOptions {
 /// unchanged unless the message says otherwise.
 pub fn run(flags: &RestoreFlags) -> Result<(), ClientError> {
     let RestoreFlags { cluster, options } = flags;
-    restore(cluster, options, options.yes).map(|outcome| print_json(&outcome))
+    match restore(cluster, options, options.yes) {
+        Err(error @ ClientError::ConfirmationRequired(_)) => {
+            Err(import::with_missing_database(error, cluster))
+        }
+        restored => restored.map(|outcome| print_json(&outcome)),
+    }
 }
 
 /// `wallaby database restore NAME`, which asks no question about a restore that can be undone.
@@ -147,7 +152,12 @@ fn restore(
     let restored = restore_to_file(&tree, timeline, target, &file)?;
     let archived = tree.with_origin(restored.settings);
     let scratch = Some(directory.path());
-    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived), scratch)?;
+    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived), scratch);
+    if let Err(ClientError::NoSuchTable { origin, .. }) = &mut loaded {
+        let name = database.unwrap_or("default");
+        *origin = format!("the archived state of database {name:?}");
+    }
+    let mut loaded = loaded?;
     if flags.tables.is_none() {
         Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
     }

@@ -46,7 +46,7 @@ use session::Session;
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
-use crate::error::ClientError;
+use crate::error::{ClientError, UsageError};
 use crate::switch::switch;
 
 /// The flags of `wallaby shell`.
@@ -92,6 +92,12 @@ pub struct ShellFlags {
 /// No node is reachable, or the input cannot be read. In a non-interactive session, also if a
 /// statement failed or the input ended inside a transaction.
 pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
+    if let Some(first) = flags.statements.first()
+        && Path::new(first).is_file()
+        && crate::import::is_sqlite(Path::new(first))?
+    {
+        return Err(UsageError::FileAsStatement(first.clone()).into());
+    }
     let cluster = Cluster::new(&flags.cluster)?;
     let is_stdin_terminal = flags.statements.is_empty() && io::stdin().is_terminal();
     let is_interactive = is_stdin_terminal && io::stdout().is_terminal();

@@ -11,13 +11,16 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use ureq::Agent;
 use ureq::config::Config;
-use ureq::unversioned::resolver::DefaultResolver;
+use ureq::http::Uri;
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{
     Buffers, ConnectProxyConnector, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout,
     TcpConnector, Transport, TransportAdapter,
 };
 
 use wallaby_transport::{ClientTls, ClientTlsError};
+
+use crate::error::ConnectionError;
 
 /// The certificates that a client trusts. Clones share them.
 #[derive(Clone, Debug)]
@@ -54,7 +57,7 @@ impl Tls {
         let connector = ConnectProxyConnector::default()
             .chain(TcpConnector::default())
             .chain(self.clone());
-        Agent::with_parts(config, connector, DefaultResolver::default())
+        Agent::with_parts(config, connector, HostResolver)
     }
 
     fn config(&self) -> Result<Arc<ClientConfig>, ClientTlsError> {
@@ -84,12 +87,42 @@ impl<In: Transport> Connector<In> for Tls {
         let mut connection = ClientConnection::new(self.config().map_err(io::Error::other)?, name)?;
         let mut socket = TransportAdapter::new(transport, Arc::clone(&details.current_time));
         socket.set_timeout(details.timeout);
-        connection.complete_io(&mut socket)?;
+        connection
+            .complete_io(&mut socket)
+            .map_err(handshake_error)?;
         let config = details.config;
         Ok(Some(Either::B(Box::new(TlsTransport {
             buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),
             stream: StreamOwned::new(connection, socket),
         }))))
+    }
+}
+
+/// Marks a peer that responds without TLS. Only the handshake may, because a request follows it.
+fn handshake_error(error: io::Error) -> ureq::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+            ureq::Error::Other(Box::new(ConnectionError::NotTls))
+        }
+        _ => error.into(),
+    }
+}
+
+/// ureq's resolver, whose failure would look like that of a request that has been sent.
+#[derive(Debug)]
+struct HostResolver;
+
+impl Resolver for HostResolver {
+    fn resolve(
+        &self,
+        uri: &Uri,
+        config: &Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        match DefaultResolver::default().resolve(uri, config, timeout) {
+            Err(ureq::Error::Io(_)) => Err(ureq::Error::HostNotFound),
+            resolved => resolved,
+        }
     }
 }
 

@@ -34,7 +34,8 @@ use wallaby_wal::ClusterId;
 pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
     check(options)?;
     let dir = &options.data_dir;
-    fs::create_dir_all(dir).map_err(Error::io(format!("create {}", dir.display())))?;
+    let action = format!("create the data directory {}", dir.display());
+    fs::create_dir_all(dir).map_err(Error::io(action))?;
     expect_unused(dir)?;
     expect_supported(options)?;
     // A directory with files is either restricted already, or shared with another program.
@@ -131,10 +132,8 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
             }
             return Err(Error::Configuration(format!(
                 "{dir} contains {name:?} but no {identity:?} file, so it is not a Wallaby data \
-                 directory. Nothing was changed. Move it aside, and start this node with an empty \
-                 directory. A node that joins a cluster gets the data from it. Only for a new \
-                 cluster, load an SQLite database or an rqlite backup with: curl -X POST \
-                 HOST:PORT/db/load --data-binary @FILE",
+                 directory. Move it aside, and start with an empty one. A node that joins a \
+                 cluster gets the data from it; only a new cluster needs `wallaby import`",
                 dir = dir.display(),
                 identity = identity::FILE,
             )));

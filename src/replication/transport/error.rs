@@ -19,7 +19,7 @@ use super::version::VersionRange;
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum TransportError {
     /// The socket could not be opened.
-    #[error("cannot bind {addr}: {reason}")]
+    #[error("cannot listen for other nodes on {addr}: {reason}; choose another --raft-addr")]
     Bind {
         /// The requested address.
         addr: SocketAddr,

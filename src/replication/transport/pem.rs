@@ -11,13 +11,13 @@ use x509_parser::certificate::X509Certificate;
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
     /// The file cannot be read or is not valid PEM.
-    #[error(transparent)]
+    #[error("{}", describe(.0))]
     Read(pem::Error),
     /// The file contains no certificate.
     #[error("no PEM certificate found")]
     NoCertificate,
     /// No private key can be read from the file.
-    #[error("no PEM private key found: {0}")]
+    #[error("no PEM private key found: {}", describe(.0))]
     NoPrivateKey(pem::Error),
     /// A certificate cannot be used as a trust root.
     #[error(transparent)]
@@ -25,6 +25,13 @@ pub enum PemError {
     /// No certificate verifier can be built from the roots in the file.
     #[error(transparent)]
     Verifier(rustls::server::VerifierBuilderError),
+}
+
+fn describe(error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(error) => error.to_string(),
+        other => other.to_string(),
+    }
 }
 
 /// Reads all certificates in file order. In a chain, the leaf precedes the intermediates.

@@ -33,7 +33,10 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
             "credentials have the form KEY:SECRET@, with special characters percent-encoded";
         return Err(invalid(&reason));
     }
-    let url = url.map_err(|error| invalid(&error))?;
+    let url = url.map_err(|error| match error {
+        url::ParseError::RelativeUrlWithoutBase => invalid(&"not a URL"),
+        error => invalid(&error),
+    })?;
     let bucket = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
     let (backend, objects) = match url.scheme() {
         "s3" => {
@@ -55,6 +58,10 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
         "file" => {
             let reason = "a directory needs three slashes and an absolute path";
             let path = url.to_file_path().map_err(|()| invalid(&reason))?;
+            // The object store's own error omits the cause.
+            if let Err(source) = path.metadata() {
+                return Err(Error::File { file: path, source });
+            }
             let objects = ObjectClient::directory(&path);
             (Backend::Directory(path), objects)
         }

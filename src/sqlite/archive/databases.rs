@@ -115,14 +115,17 @@ impl Store {
         })?;
         // An unreadable label must not hide the others, but it may be why none matches.
         let mut found = Vec::new();
-        let mut failure = Error::UnknownDatabase(name.to_owned());
+        let mut others = std::collections::BTreeSet::new();
+        let mut defect = None;
         for (id, label) in ids.iter().zip(labels.into_iter().flatten()) {
             match label {
                 Ok(Some(label)) if label == name => found.push(self.database(id)),
-                Ok(_) => {}
-                Err(defect) => failure = defect,
+                Ok(label) => others.extend(label),
+                Err(error) => defect = Some(error),
             }
         }
+        let name = name.to_owned();
+        let failure = defect.unwrap_or(Error::UnknownDatabase { name, others });
         if found.len() > 1 {
             let rejected = self.rejected_ids()?;
             let is_own = |store: &Self| rejected.iter().all(|id| id != store.database_id());

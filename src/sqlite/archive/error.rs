@@ -1,5 +1,6 @@
 //! Errors of archiving and restoring.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
@@ -102,8 +103,13 @@ pub enum Error {
         name: String,
     },
     /// No database in the archive has this name.
-    #[error("the archive has no database named {0}; check the name and the URL")]
-    UnknownDatabase(String),
+    #[error("the archive has no database named {name}; it has {}", list_databases(.others))]
+    UnknownDatabase {
+        /// The name that was asked for.
+        name: String,
+        /// The named databases that the archive has.
+        others: BTreeSet<String>,
+    },
     /// Several databases have had the requested name. Carries their URLs.
     #[error(
         "several databases have had this name:\n  {}\nUse one of these URLs; `wallaby restore URL \
@@ -239,5 +245,16 @@ pub(crate) fn catch_defect<T>(result: Result<T, Error>) -> Result<Result<T, Erro
     match result {
         Err(error) if !error.is_defect() => Err(error),
         other => Ok(other),
+    }
+}
+
+/// The first few names, since an archive can have thousands.
+fn list_databases(named: &BTreeSet<String>) -> String {
+    const SHOWN: usize = 10;
+    let shown = named.iter().take(SHOWN).map(String::as_str);
+    let list = Vec::from_iter(std::iter::once("default").chain(shown)).join(", ");
+    match named.len().saturating_sub(SHOWN) {
+        0 => list,
+        more => format!("{list} and {more} more"),
     }
 }

@@ -94,7 +94,7 @@ impl Store {
     /// # Errors
     ///
     /// Returns [`Error::Address`] or [`Error::UnknownParameter`] if the URL is invalid, and
-    /// [`Error::File`] if the client's runtime cannot be started.
+    /// [`Error::File`] if its directory is missing, or the client's runtime cannot be started.
     pub fn open(address: &str) -> Result<Self, Error> {
         address::check_parameters(address)?;
         Self::open_configured(address)

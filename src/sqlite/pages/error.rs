@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use wallaby_wal::{DatabaseHash, DeltaError, PageNumber};
 
@@ -105,8 +104,7 @@ pub enum Error {
     },
     /// Another process is using the database.
     #[error(
-        "{} is in use by {}, waited {waited:?}: stop that process or end its transaction, and \
-         start again",
+        "{} is in use by {}; stop that process, or end its transaction",
         file.display(),
         process(*pid)
     )]
@@ -115,8 +113,6 @@ pub enum Error {
         file: PathBuf,
         /// The process that holds a lock on the file, if the kernel reports it.
         pid: Option<u32>,
-        /// The time spent waiting for the lock.
-        waited: Duration,
     },
     /// Setting a connection's limits or loading its extensions failed, with SQLite's message.
     #[error("SQLite: {0}")]

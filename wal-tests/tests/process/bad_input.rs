@@ -165,6 +165,7 @@ fn invalid_command_line_is_rejected_without_side_effects() {
             vec!["-raft-addr", "0.0.0.0:4002", data],
             "advertised Raft address is not routable",
         ),
+        (vec!["-raft-addr", "0.0.0.0:4002", data], "-cluster-key"),
         (vec!["-raft-addr", "192.0.2.1:4002", data], "-cluster-key"),
         (vec!["-join", "nowhere:port", data], "invalid join address"),
     ] {
@@ -422,6 +423,6 @@ fn locked_data_directory_error_names_the_process() {
     cluster.start_node(1);
     assert!(!cluster.wait_end(1).success());
     let message = cluster.log_text(1);
-    let named = format!("is in use by process {},", cluster.process_id(0));
+    let named = format!("is in use by process {};", cluster.process_id(0));
     assert!(message.contains(&named), "{message}");
 }

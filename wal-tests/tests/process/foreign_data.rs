@@ -40,7 +40,7 @@ fn assert_rejected(dir: &scratch::Dir, why: &str) {
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success(), "{message}");
     assert!(
-        message.contains(why) && message.contains("/db/load"),
+        message.contains(why) && message.contains("wallaby import"),
         "{message}"
     );
     assert_eq!(content(dir.path()), before);

@@ -65,7 +65,6 @@ impl MainFile {
             return Err(Error::InUse {
                 file: path.to_owned(),
                 pid: Some(std::process::id()),
-                waited: Duration::ZERO,
             });
         }
         let is_new = !path.exists();
@@ -142,11 +141,7 @@ impl StartLock {
                 break;
             }
             if begin.elapsed() >= wait {
-                return Err(Error::InUse {
-                    file: path,
-                    pid,
-                    waited: wait,
-                });
+                return Err(Error::InUse { file: path, pid });
             }
             if !has_warned {
                 tracing::warn!(

@@ -85,7 +85,7 @@ fn tables_are_restored_without_url_or_key() {
     for (line, error) in [
         ("restore -yes", "name a backup file"),
         ("restore -list -archive-key key", "needs the archive's URL"),
-        ("restore -list -database ghost", "no database named ghost"),
+        ("restore -list -database ghost", "ghost; it has default, "),
         ("archive rename -cluster-name other", "the archive's URL"),
     ] {
         assert_contains(&wallaby(&host, line).unwrap_err(), error);
@@ -132,6 +132,11 @@ fn both_restore_commands_take_all_options() {
     create(&host, "acme");
     let error = wallaby(&host, &format!("{whole} -yes")).unwrap_err();
     assert_contains(&error, "several databases");
+    let error = wallaby(&host, &whole).unwrap_err();
+    assert_contains(&error, "add --yes");
+    assert_contains(&error, "also add --database");
+    let error = wallaby(&host, &format!("{whole} -tables orders")).unwrap_err();
+    assert_contains(&error, r#"database "default" has no table orders"#);
     let table = format!("database restore default -tables t {at}");
     assert_contains(&wallaby(&host, &table).unwrap_err(), "add --yes");
     assert_eq!(rows(&mut cluster), [1, 2]);
