@@ -57,7 +57,7 @@ mod tests {
     fn resolved(line: &str) -> String {
         let words = Vec::from_iter(line.split(' ').map(OsString::from));
         match resolve(&words, &CommandLine::command()) {
-            Ok(words) => words.join(" ".as_ref()).display().to_string(),
+            Ok(words) => words.join(std::ffi::OsStr::new(" ")).display().to_string(),
             Err(error) => error.to_string(),
         }
     }
