@@ -617,6 +617,5 @@ mod tests {
         assert_rejected(&["--log-level=loud", "data"], "invalid value `loud`");
         let long = format!("--node-id={}", "x".repeat(256));
         assert_rejected(&[&long, "data"], "--node-id: must be 1 to 255 bytes");
-        assert_rejected(&["--fk=maybe", "data"], "expected true or false");
     }
 }

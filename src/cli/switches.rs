@@ -44,7 +44,8 @@ pub(crate) fn resolve(
 fn valued_switch<'a>(word: &'a OsString, known: &[&Arg]) -> Option<(&'a str, &'a str)> {
     let (name, value) = word.to_str()?.strip_prefix("--")?.split_once('=')?;
     let flag = known.iter().find(|flag| has_name(flag, name))?;
-    (!flag.get_action().takes_values()).then_some((name, value))
+    let has_own_value = flag.get_action().takes_values() || flag.is_require_equals_set();
+    (!has_own_value).then_some((name, value))
 }
 
 #[cfg(test)]
