@@ -22,6 +22,7 @@ Operate a cluster:
   setup          Write the files of a secure cluster
   init           Start a cluster: empty, as a recovery or as a copy
   status         Show the cluster's health
+  ping           Check that a node responds
   top            Show the statements that cost the most
   members        List, add, remove and promote nodes; finalize an upgrade
   leader         Show or move the leader
