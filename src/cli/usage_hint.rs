@@ -61,6 +61,10 @@ pub(crate) fn explain(arguments: &[OsString], program: &clap::Command) -> Option
     Some(match nearest_command(&word, program) {
         Some(nearest) => UsageHint::MisspeltCommand { word, nearest },
         None if is_foreign => UsageHint::ForeignDirectory(word),
+        // `wallaby data -fk` gets rqlited's error about the order.
+        None if arguments.len() > 1 && arguments[1].as_encoded_bytes().starts_with(b"-") => {
+            return None;
+        }
         None => UsageHint::UnknownCommand(word),
     })
 }
