@@ -69,7 +69,7 @@ impl ClusterName {
         };
         let name = String::from_utf8_lossy(&bytes).trim_end().parse();
         name.map(Some).map_err(|_| {
-            let what = "the cluster name is invalid or in cold storage; set it with `wallaby archive rename`";
+            let what = "unreadable cluster name; set it with `wallaby archive rename`";
             Error::corrupt(&store.display(&path), &what)
         })
     }
