@@ -192,6 +192,14 @@ fn cell_keeps_its_input_after_a_conflict(it: &mut Console) {
     press_enter(it);
     it.shows(CELLS, &["mine", "4"]);
 
+    // The new row gets the same rowid.
+    it.write("DELETE FROM pets; INSERT INTO pets VALUES('other', 9)");
+    it.click(CELLS);
+    it.page
+        .wait_text(&mut it.cluster, "Check that it is the right one");
+    it.click("#row-cancel");
+    it.shows(CELLS, &["other", "9"]);
+
     type_in_cell(it, "late");
     it.write("DELETE FROM pets");
     it.save("The row has been deleted");

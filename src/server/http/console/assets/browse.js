@@ -101,8 +101,13 @@ async function navigate(changes) {
   if (hash !== location.hash) history.pushState(null, "", hash);
 }
 
-function edit(key, cell) {
-  rowEditor.open(view.table, key, cell, async (message) => {
+// `shown` has the previews of the row in the grid.
+function edit(key, cell, shown) {
+  const isAsShown = async (where) => {
+    const sql = `SELECT ${previews(view)} FROM ${identifier(view.name)}${where}`;
+    return JSON.stringify(await read([sql], { level: "weak" })) === JSON.stringify([shown]);
+  };
+  rowEditor.open(view.table, key, { cell, isAsShown }, async (message) => {
     // This node may not have applied the change yet.
     await load({ total: undefined }, "weak");
     fill(find("rows-message"), message);
@@ -198,7 +203,7 @@ function render(rows) {
     names.map((name) => values.parse(rows[at][columns.length + exact.indexOf(name)]));
   const table = grid(view, shown.map((row) => row.map(decode)),
     (at, column) => fetchValue(shown[at], view.offset + at, column),
-    key.length ? (at, cell) => edit(valuesOf(at, key), cell) : null);
+    key.length ? (at, cell) => edit(valuesOf(at, key), cell, shown[at]) : null);
   const lines = [...table.querySelector("tbody").rows];
   for (const reference of view.table.references) {
     lines.forEach((line, at) => addLinks(line, reference, valuesOf(at, reference.from)));

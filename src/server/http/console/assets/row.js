@@ -19,6 +19,7 @@ const TIMEOUT_MS = 40_000;
 // A commit that violates a deferred foreign key fails with the status 200.
 const NOT_APPLIED = [200, 400, 401, 403, 404, 413, 429, 503];
 const IGNORED = "A trigger has ignored the statement.";
+const CHANGED = "This row has changed since the table was loaded. Check that it is the right one.";
 const UNKNOWN = "The outcome is unknown. For ten minutes, it is safe to try the same change " +
   "again in this dialog. Otherwise, check the table first.";
 
@@ -87,8 +88,8 @@ export function keyOf({ type, isWithoutRowid, columns }) {
 }
 
 // `key` has the values of the columns of `keyOf`, and is null for a new row. With a `cell` of
-// the grid, only its value is edited.
-export async function open(table, key, cell, done) {
+// the grid, only its value is edited, provided that the row with a WHERE clause `isAsShown` there.
+export async function open(table, key, { cell, isAsShown }, done) {
   if (controls.disabled) return dialog.showModal();
   const own = { table, key, cell, done, fields: [] };
   state = own;
@@ -100,9 +101,17 @@ export async function open(table, key, cell, done) {
   place();
   try {
     const found = key ? await fetchRow(table, key) : {};
+    // A rowid can be reused, and the editor of one cell would not show that the row is another.
+    const hasRowid = cell && !table.columns.some(([name]) => name === keyOf(table)[0]);
+    const hasChanged = hasRowid && !await isAsShown(found.where);
     if (state !== own) return;
+    if (hasChanged) {
+      Object.assign(own, { cell: null, isStale: true });
+      dialog.classList.remove("cell");
+      place();
+    }
     adopt(found);
-    render();
+    render(hasChanged ? CHANGED : "");
     // A user who starts typing at once must not change the primary key by accident.
     const inputs = [...dialog.querySelectorAll("textarea")];
     const others = key ? inputs.filter((_, at) => !table.columns[at][4]) : [];
@@ -125,13 +134,19 @@ function adopt({ row, where }) {
 async function reconcile() {
   const { table, key, row: old } = state;
   const found = await fetchRow(table, key);
-  const text = ([type, value]) => {
-    const sql = type === "long" ? size(value) : values.literal([type, value]);
-    return element("code", visible(sql.length > 120 ? `${sql.slice(0, 120)} ...` : sql));
+  const sql = ([type, value]) => (type === "long" ? size(value) : values.literal([type, value]));
+  // A long value is shown from shortly before its first difference.
+  const text = (value, other) => {
+    const [own, theirs] = [sql(value), sql(other)];
+    let same = 0;
+    while (same < own.length && own[same] === theirs[same]) same += 1;
+    const start = same > 80 ? same - 40 : 0;
+    const [before, after] = [start ? "... " : "", own.length > start + 120 ? " ..." : ""];
+    return element("code", visible(before + own.slice(start, start + 120) + after));
   };
   const changes = table.columns.flatMap(([name], at) => (`${old[at]}` === `${found.row[at]}` ? []
-    : element("li", [element("strong", visible(name)), " was ", text(old[at]), " and is now ",
-      text(found.row[at])])));
+    : element("li", [element("strong", visible(name)), " was ", text(old[at], found.row[at]),
+      " and is now ", text(found.row[at], old[at])])));
   if (!changes.length) return [IGNORED];
   adopt(found);
   render();
