@@ -159,7 +159,7 @@ impl Assessor {
             departed: self.default.group().departed_voters(),
             replicas: replicas.fold(nodes.replicas(), usize::max),
             is_archived: evidence.values().any(|node| node.is_archived),
-            has_auto_backup: !checks.backup_arguments.is_empty(),
+            has_auto_backup: !checks.backup_arguments.is_empty() && records.is_empty(),
         };
         let survey = Survey::new(&nodes, &evidence, &checks);
         let mut judge = Judge::new(&survey, &nodes, self.nodes.own(), intent, &checks);

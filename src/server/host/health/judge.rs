@@ -26,6 +26,7 @@ pub(super) struct Intent {
     /// `--database-replicas`.
     pub(super) replicas: usize,
     pub(super) is_archived: bool,
+    /// Whether `--auto-backup` covers all data, which it cannot with named databases.
     pub(super) has_auto_backup: bool,
 }
 
@@ -55,11 +56,11 @@ impl<'a> Judge<'a> {
         promises[Promise::Recoverable] = if intent.is_archived {
             Judgement::kept("the archive lacks at most 10 s of writes")
         } else if intent.has_auto_backup {
-            Judgement::kept("from the last --auto-backup; there is no --archive")
+            Judgement::kept("--auto-backup stores a backup at each interval")
         } else {
             Judgement {
                 verdict: Verdict::NotIntended,
-                reason: "the cluster makes no backups; add --archive URL".to_owned(),
+                reason: "the data is not backed up; add --archive URL".to_owned(),
             }
         };
         let safe = || Judgement::kept("every database keeps its quorum");
