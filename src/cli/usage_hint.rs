@@ -30,7 +30,7 @@ pub(crate) enum UsageHint {
     UnknownCommand(String),
     #[error(
         "unknown command {0:?}, and the directory of this name has other files than a node's; to \
-         start a node, run `wallaby serve NEW-DIRECTORY`"
+         start a node in it anyway, run `wallaby serve {0}`"
     )]
     ForeignDirectory(String),
     #[error("flags follow the command; start with `wallaby {0}`")]

@@ -38,8 +38,10 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
     fs::create_dir_all(dir).map_err(Error::io(action))?;
     expect_unused(dir)?;
     expect_supported(options)?;
-    // A directory with files is either restricted already, or shared with another program.
-    if !is_used(dir)? {
+    // A directory with files may be shared with another program, and the node's own are private,
+    // unless they were copied back without their modes.
+    let own = fs::metadata(dir.join(identity::FILE));
+    if !is_used(dir)? || own.is_ok_and(|file| file.permissions().mode() & 0o044 != 0) {
         restrict_access(dir)?;
     }
     let name = node.name.as_deref();
