@@ -112,10 +112,12 @@ impl Monitor<'_> {
     pub fn may_start_empty(self) -> bool {
         let (membership, options) = (&self.slot.membership, &self.slot.options);
         let is_protected = options.cluster_exists || options.is_archived || options.replica;
-        let addr = &membership.member.raft_addr;
-        // A cluster that cannot leave one machine is for development.
-        let is_local = addr.starts_with("localhost:") || addr.starts_with("127.");
-        membership.search.bootstraps(addr) && !is_protected && !is_local
+        let member = &membership.member;
+        // A node that only its own machine can reach is for development.
+        let is_local = [&member.raft_addr, &member.http_addr]
+            .iter()
+            .all(|addr| addr.starts_with("localhost:") || addr.starts_with("127."));
+        membership.search.bootstraps(&member.raft_addr) && !is_protected && !is_local
     }
 
     /// Returns the latency and batch size histograms as (metric name, help text, histogram).
