@@ -145,8 +145,8 @@ pub(super) fn compare_settings(
         } else {
             continue;
         };
-        let remedy = "Give all nodes the same setting, or the same time zone data. A change to the users \
-             file needs no restart.";
+        let remedy = "Give all nodes the same setting, or the same time zone data. Only a change \
+                      to the users file needs no restart.";
         // A read replica never leads, and may have other users on purpose, so that is only advice.
         let topic = if votes || !own.report.has_users {
             Topic::from(Check::Flags)
