@@ -383,9 +383,11 @@ pub unsafe fn pwrite64(fd: c_int, bytes: *const c_void, count: size_t, offset: i
 }
 
 /// Hides `/dev/urandom`, so that SQLite seeds its generator from the simulated time and process ID.
+/// Also hides the list of locks, where the real process ID would look like another reader.
 pub unsafe fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+    let hidden = [c"/dev/urandom", c"/proc/locks"];
     // SAFETY: the caller passes a valid pointer.
-    if threads::current().is_some() && unsafe { CStr::from_ptr(path) } == c"/dev/urandom" {
+    if threads::current().is_some() && hidden.contains(&unsafe { CStr::from_ptr(path) }) {
         fail(libc::ENOENT);
         return -1;
     }
