@@ -101,11 +101,7 @@ fn sole_survivor_recovers_and_cluster_regrows() {
     cluster.start_node(1);
     let ended = cluster.wait_end(1);
     assert!(!ended.success());
-    assert!(
-        cluster
-            .log_text(1)
-            .contains("with an empty data directory to move it")
-    );
+    assert!(cluster.log_text(1).contains("a recovery has replaced"));
     assert_rows(&cluster, 0, 25);
 
     // Nodes with an empty data directory can join.

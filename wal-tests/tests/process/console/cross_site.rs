@@ -58,7 +58,8 @@ fn assert_only_console_reads(it: &mut Console, login: &str) {
     // The console's stylesheet would load a URL from the foreign page's variables as its own.
     let style = json!(format!("http://{}/console/style.css", it.address));
     it.run(&format!(
-        "fetch({style}, {{ mode: 'no-cors' }}).then(() => {{ throw 'loaded' }}, () => {{}})"
+        "fetch({style}, {{ mode: 'no-cors', credentials: 'include' }})
+            .then(() => {{ throw 'loaded' }}, () => {{}})"
     ));
     for policy in ["unsafe-url", "no-referrer"] {
         // The browser ignores a `referrer` of another origin, and these headers.

@@ -138,7 +138,9 @@ fn check_routes(
                 continue;
             }
             let response = send(address, &line, headers);
-            let is_served = route.methods.is_empty() || route.methods.contains(&method);
+            let is_served = route.methods.is_empty()
+                || route.methods.contains(&method)
+                || line == "HEAD /readyz";
             let about = format!("{line} by {caller}: {}", response.status);
             match (is_granted, is_served) {
                 // The tests in `hrana::access` check the body.
