@@ -58,8 +58,9 @@ fn assert_only_console_reads(it: &mut Console, login: &str) {
     // The console's stylesheet would load a URL from the foreign page's variables as its own.
     let style = json!(format!("http://{}/console/style.css", it.address));
     it.run(&format!(
-        "fetch({style}, {{ mode: 'no-cors', credentials: 'include' }})
-            .then(() => {{ throw 'loaded' }}, () => {{}})"
+        "new Promise((onerror, onload) => document.head.append(Object.assign(
+            document.createElement('link'), {{ rel: 'stylesheet', href: {style}, onload, onerror }}
+        ))).then(() => {{}})"
     ));
     for policy in ["unsafe-url", "no-referrer"] {
         // The browser ignores a `referrer` of another origin, and these headers.
