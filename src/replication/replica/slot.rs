@@ -105,6 +105,8 @@ pub struct Slot {
     pub(crate) archive: Option<Arc<Mutex<ArchiveStatus>>>,
     /// The node's recent metrics, oldest first. Only the default database has any.
     pub(crate) samples: Mutex<Vec<String>>,
+    /// Whether recovery has found that the log was never written. False until that is known.
+    is_pristine: AtomicBool,
     /// Held while this node coordinates `wallaby init`.
     init_turn: tokio::sync::Mutex<()>,
     /// The tasks that outlive a replica, or precede it.
@@ -149,6 +151,7 @@ impl Slot {
             awaits_restore: Arc::new(options.awaits_restore.into()),
             archive: options.is_archived.then(Arc::default),
             samples: Mutex::default(),
+            is_pristine: AtomicBool::new(false),
             init_turn: tokio::sync::Mutex::default(),
             tasks: Tasks::new(&health),
             id,

@@ -356,6 +356,10 @@ fn startup_waits_for_disk_space() {
         let waits = ready.status == 503 && ready.body.contains("cannot start until");
         waits.then_some(()).ok_or(ready.body)
     });
+    // A member that has not read its log yet must not pass for an empty node.
+    let init = ["init", "--wait-seconds=0", "--host", cluster.address(0)];
+    let error = String::from_utf8(wal_tests::process::run(&init).stderr).unwrap();
+    assert!(error.contains("has not opened its data yet"), "{error}");
     std::fs::remove_file(filler).unwrap();
     cluster.wait_ready(0);
     assert_eq!(rows(&cluster, 0), 0);

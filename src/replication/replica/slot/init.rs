@@ -13,12 +13,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::Slot;
+use super::state::SlotState;
 use wallaby_api::init::{InitRequest, InitResponse, Outcome, Source};
 use wallaby_consensus::peers::wire::WireMember;
 use wallaby_runtime::auth::{Credentials, Permission};
@@ -96,6 +98,8 @@ enum InitError {
          directories of all nodes"
     )]
     Taken(String),
+    #[error("node {0} has not opened its data yet; `wallaby status` on that node says why")]
+    Starting(String),
     #[error("node {0} is a read replica; name only voters in --nodes")]
     NonVoter(String),
     #[error("two nodes have the ID {0}; give each its own --node-id")]
@@ -125,7 +129,9 @@ impl From<InitError> for RequestError {
     fn from(error: InitError) -> Self {
         match error {
             // A concurrent request may have got further since the nodes were described.
-            InitError::NotWaiting | InitError::Taken(_) => Self::NotReady(error.to_string()),
+            InitError::NotWaiting | InitError::Starting(_) | InitError::Taken(_) => {
+                Self::NotReady(error.to_string())
+            }
             _ => Self::InvalidInput(error.to_string()),
         }
     }
@@ -324,9 +330,7 @@ impl Init<'_> {
 
     async fn describe(&self) -> Result<Founder, RequestError> {
         let membership = &self.slot.membership;
-        let replica = self.slot.cell.get();
-        let has_log = replica.is_some_and(|replica| replica.store.log.last().is_some());
-        let state = if has_log || membership.is_bootstrap_complete() {
+        let state = if membership.is_bootstrap_complete() || self.has_log()? {
             let has_source = self.with_initializer(|it, source| {
                 Ok(source.is_some_and(|source| it.is_prepared(source)))
             });
@@ -345,6 +349,19 @@ impl Init<'_> {
             member: membership.member.clone().into(),
             state,
         })
+    }
+
+    /// Fails while the node cannot tell. A member that is still reading its files would otherwise
+    /// pass for a founder of a new cluster.
+    fn has_log(&self) -> Result<bool, RequestError> {
+        let slot = self.slot;
+        let is_empty =
+            slot.membership.cluster().is_none() || slot.is_pristine.load(Ordering::Acquire);
+        match slot.cell.state() {
+            SlotState::Open(replica) => Ok(replica.store.log.last().is_some()),
+            SlotState::Opening if is_empty => Ok(false),
+            _ => Err(InitError::Starting(slot.membership.member.name.clone()).into()),
+        }
     }
 
     async fn with_initializer<T: Send + 'static>(

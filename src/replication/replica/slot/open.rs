@@ -4,6 +4,7 @@
 //! files, and a replica. Clients and peers learn of the replica last, through its slot.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::Slot;
 use super::state::SlotState;
@@ -28,6 +29,7 @@ pub(super) async fn open_replica(
     let pristine = recovered
         .as_ref()
         .is_none_or(|recovered| recovered.log.last().is_none());
+    slot.is_pristine.store(pristine, Ordering::Release);
     let (id, settled) = membership.find_or_bootstrap(endpoint, pristine).await?;
     if pristine {
         let dir = options.data_dir.clone();
