@@ -130,9 +130,9 @@ pub enum ClientError {
     },
     /// Some members do not respond, and the operator has not named them as lost.
     #[error(
-        "node {} does not respond. Start it if you can. If it is lost for good, make sure that it \
-         is stopped and not merely cut off, and run `wallaby recover --lost {}`",
-        silent.join(", node "),
+        "there is no response from node {}. Start the nodes that you can. Make sure that the \
+         others are stopped and not merely cut off, and name them: `wallaby recover --lost {}`",
+        silent.join(" or node "),
         lost.join(",")
     )]
     NotNamedAsLost {

@@ -182,15 +182,15 @@ impl RecoverFlags {
             let awaited = match send(cluster, &request) {
                 Ok(plan) if !plan.unexplained.is_empty() => {
                     format!(
-                        "node {} does not respond; if it has stopped, start it or add it to --lost",
-                        plan.unexplained.join(", node ")
+                        "no response from node {}; start a stopped node, or add it to --lost",
+                        plan.unexplained.join(" or node ")
                     )
                 }
                 Ok(plan) if !plan.databases.is_empty() => {
                     return Err(ClientError::RecoveryCancelled);
                 }
                 Ok(plan) if plan.joining.is_empty() => return Ok(()),
-                Ok(plan) => format!("node {} has not rejoined", plan.joining.join(", node ")),
+                Ok(plan) => format!("not rejoined yet: node {}", plan.joining.join(", node ")),
                 Err(error) if is_restarting(&error) => error.to_string(),
                 Err(error) => return Err(error),
             };

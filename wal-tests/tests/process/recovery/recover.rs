@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, create, token, wait_settled};
+use wal_tests::databases::{at, create, delete, record, replica_dir, token, wait_settled};
 use wal_tests::process::{binary, run};
 use wal_tests::seed::{Random, seed};
 
@@ -133,7 +133,7 @@ fn lost_majority_must_be_named_and_the_plan_confirmed() {
 
     cluster.kill(1);
     let error = recover(&cluster, &["-yes", "-lost=node3"]).unwrap_err();
-    assert_contains(&error, "node node2 does not respond");
+    assert_contains(&error, "no response from node node2.");
     let plan = recover(&cluster, &["-lost=node2,node3"]).unwrap_err();
     for name in ["default", "_catalog", "acme"] {
         let line = plan.lines().find(|line| line.starts_with(name));
@@ -219,6 +219,28 @@ fn archive_that_continues_the_survivor_is_the_source() {
     assert!(!cluster.log_text(2).contains("without --join"));
     replace(&mut cluster, &[2]);
     archive.run(&["verify"]).unwrap();
+}
+
+#[test]
+fn deleting_a_database_that_has_lost_its_logs_ends_the_alarm() {
+    let mut cluster = start(3, &[]);
+    let acme = record(cluster.address(0), "acme");
+    fixture::kill_all(&mut cluster);
+    for node in 0..3 {
+        fs::remove_dir_all(replica_dir(&cluster, node, &acme).join("log")).unwrap();
+    }
+    (0..3).for_each(|node| cluster.start_node(node));
+    cluster.wait_all_ready();
+    cluster.wait_log(0, "this node has no intact replica");
+    assert_contains(&remedy(&mut cluster, "No majority"), "wallaby recover");
+    delete(cluster.address(0), "acme");
+    // A node that has rejoined after a recovery reads the findings on its disk again.
+    let marker = cluster.data_dir(0).join("rejoined");
+    fs::write(&marker, "").unwrap();
+    cluster.wait("a scan", |_| {
+        (!marker.exists()).then_some(()).ok_or_else(String::new)
+    });
+    command(&cluster, &["status", "-wait-seconds=60"]);
 }
 
 #[test]
