@@ -1,6 +1,7 @@
 //! `wallaby restore`: restores a backup or an archived state into the cluster, or an archived state
 //! into a new file. `wallaby database restore NAME` is the same command.
 
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -146,6 +147,10 @@ fn restore(
         // Only the status of the default database has the cluster's name.
         let default = Cluster::for_database(connection, Some("default"))?;
         check_name(url, &default)?;
+    }
+    // A person is asked after the download, which shows the state. A script would only fail then.
+    if !flags.yes && !io::stdin().is_terminal() {
+        confirm_overwrite(&cluster, tables)?;
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
@@ -386,15 +391,19 @@ pub(crate) fn load_backup(
     scratch: Option<&Path>,
 ) -> Result<Value, ClientError> {
     import::check(file)?;
-    let mut replace = is_confirmed;
-    let existing = || match import::existing(cluster, tables) {
-        // A cluster that awaits --auto-restore rejects queries, but accepts a load.
-        Err(error) if error.is_error_response() => Ok(Some(format!("any existing data ({error})"))),
-        result => result,
-    };
-    if !replace && let Some(existing) = existing()? {
-        confirm(false, &format!("The restore will overwrite {existing}."))?;
-        replace = true;
-    }
+    let replace = is_confirmed || confirm_overwrite(cluster, tables)?;
     import::load(cluster, file, tables, replace, archived, scratch)
+}
+
+/// Returns whether a load would overwrite data, and fails unless the user agrees to that.
+fn confirm_overwrite(cluster: &Cluster, tables: Option<&[String]>) -> Result<bool, ClientError> {
+    let existing = match import::existing(cluster, tables) {
+        // A cluster that awaits --auto-restore rejects queries, but accepts a load.
+        Err(error) if error.is_error_response() => Some(format!("any existing data ({error})")),
+        result => result?,
+    };
+    if let Some(existing) = &existing {
+        confirm(false, &format!("The restore will overwrite {existing}."))?;
+    }
+    Ok(existing.is_some())
 }
