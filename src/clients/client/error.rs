@@ -131,15 +131,14 @@ pub enum ClientError {
     /// Some members do not respond, and the operator has not named them as lost.
     #[error(
         "there is no response from node {}. Start the nodes that you can. Make sure that the \
-         others are stopped and not merely cut off, and name them: `wallaby recover --lost {}`",
-        silent.join(" or node "),
-        lost.join(",")
+         others are stopped and not merely cut off, and run {command}",
+        silent.join(" or node ")
     )]
     NotNamedAsLost {
         /// Those members.
         silent: Vec<String>,
-        /// The complete value of `--lost`.
-        lost: Vec<String>,
+        /// The command that names all lost nodes.
+        command: String,
     },
     /// The nodes have restarted, and the default database still needs a recovery.
     #[error("a node has cancelled the recovery, and its log says why; repeat the command")]
@@ -290,6 +289,12 @@ pub enum UsageError {
     /// A directory was given instead of a backup file or an archive URL.
     #[error("{path} is a directory; if it is an archive, use file://{path}", path = .0.display())]
     SourceIsDirectory(PathBuf),
+    /// A load takes a database or SQL, and needs no table name.
+    #[error(
+        "to load a CSV file into a table, run `wallaby shell '.import {} TABLE'`",
+        .0.display()
+    )]
+    CsvFile(PathBuf),
     /// `database delete default`.
     #[error("the default database cannot be deleted; to empty it, drop its tables")]
     DeletingDefault,

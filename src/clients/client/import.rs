@@ -190,6 +190,8 @@ pub(crate) fn upload(
             Ok(false) => format!("{}, read as SQL: {message}", file.display()),
             _ => message.to_owned(),
         };
+        // Replacing the database would not cure that.
+        let is_additive = is_additive && !message.contains(SQLITE_SYNTAX_ERROR);
         return Err(ClientError::Load {
             message,
             is_additive,
@@ -212,6 +214,12 @@ pub(crate) fn check(file: &Path) -> Result<(), ClientError> {
     }
     if metadata.len() == 0 {
         return Err(UsageError::EmptyFile(file.to_owned()).into());
+    }
+    if file
+        .extension()
+        .is_some_and(|it| it.eq_ignore_ascii_case("csv"))
+    {
+        return Err(UsageError::CsvFile(file.to_owned()).into());
     }
     SourceFile::open(file)
         .map(drop)
@@ -237,5 +245,6 @@ pub fn is_sqlite(file: &Path) -> Result<bool, ClientError> {
     Ok(found == MAGIC)
 }
 
+const SQLITE_SYNTAX_ERROR: &str = "syntax error";
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];

@@ -15,10 +15,11 @@ use crate::error::ClientError;
 use crate::escape::{escape, escape_line};
 use crate::output::{note, report};
 use crate::prompt::confirm;
+use crate::remedy;
 use crate::table::table;
 
 /// The flags of `wallaby recover`.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct RecoverFlags {
     /// Comma-separated IDs of the nodes that are stopped for good, and not merely cut off.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
@@ -47,10 +48,14 @@ pub struct RecoverFlags {
 /// not be recovered. The command can be repeated after any error.
 pub fn run(flags: &RecoverFlags) -> Result<(), ClientError> {
     let cluster = Cluster::for_admin(&flags.cluster)?;
+    let warning = if flags.lost.is_empty() { PLAN } else { WARNING };
+    let mut flags = flags.clone();
     let mut recovered = BTreeSet::new();
     // A recovered catalog can reveal databases, or replicas, that the first plan did not know.
     for round in 0.. {
         let mut plan = flags.plan(&cluster)?;
+        // The empty replacement of a lost node takes part, so its restart must be waited for.
+        flags.lost.retain(|name| !plan.survivors.contains(name));
         // The catalog is completed once. What it could not read then is in the notes.
         let is_done = |it: &DatabasePlan| it.is_completion() && recovered.contains(&it.name);
         plan.databases.retain(|it| !is_done(it));
@@ -67,10 +72,7 @@ pub fn run(flags: &RecoverFlags) -> Result<(), ClientError> {
         let mut failed = Vec::from_iter(impossible.map(|it| it.name.clone()));
         // No other database can be recovered without the default one.
         if failed.len() < plan.databases.len() && !failed.iter().any(|name| name == DEFAULT) {
-            confirm(
-                flags.yes,
-                if flags.lost.is_empty() { PLAN } else { WARNING },
-            )?;
+            confirm(flags.yes, warning)?;
             failed.extend(flags.perform(&cluster, &plan)?);
         }
         if !failed.is_empty() {
@@ -109,8 +111,12 @@ impl RecoverFlags {
         if plan.unexplained.is_empty() {
             return Ok(plan);
         }
+        // `--lost` may have names that belong to no member, so the nodes list all silent ones.
+        let lost = Vec::new();
+        let silent = send(cluster, &RecoverRequest { lost, ..request })?.unexplained;
+        let command = format!("`wallaby recover --lost {}`", silent.join(","));
         Err(ClientError::NotNamedAsLost {
-            lost: [self.lost.as_slice(), &plan.unexplained].concat(),
+            command: remedy::with_connection(&command, &self.cluster),
             silent: plan.unexplained,
         })
     }

@@ -21,7 +21,8 @@ use crate::groups::catalog_group::CatalogBootstrapper;
 use crate::lifecycle::reporter::Reporter;
 use crate::operations::Operations;
 use crate::peers::messages::{
-    COPY_TIMEOUT, Follow, ListDiverged, RecoverCatalog, RecoverFrom, Refound, SetAside, Survivor,
+    COPY_TIMEOUT, Follow, ListDiverged, Presence, RecoverCatalog, RecoverFrom, Refound, SetAside,
+    Survivor,
 };
 use crate::peers::nodes::{Nodes, Roster};
 use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source};
@@ -68,7 +69,9 @@ impl Recoverer {
         if let Some(busy) = call.survivors.values().find(|node| node.is_recovering) {
             return Err(in_progress(&busy.name));
         }
-        let mut nodes = call.survivors.values();
+        // An empty node that has taken the name of a lost one does not bring it back.
+        let has_data = |node: &&Presence| node.log_index.is_some() || node.awaits_rebuild;
+        let mut nodes = call.survivors.values().filter(has_data);
         let lost = &request.lost;
         if let Some(node) = nodes.find(|it| lost.contains(&it.name) || lost.contains(&it.raft_addr))
         {

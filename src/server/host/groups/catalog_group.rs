@@ -172,8 +172,8 @@ impl CatalogBootstrapper {
         default.group().set_catalog(old, location).await?;
         Ok(Some(format!(
             "Check the list of databases, and repeat recent deletions, revocations and rotations \
-             of the signing key. The log of node {bootstrapper} names any adopted databases, which \
-             need new tokens."
+             of the signing key. Tokens stay valid, unless the recovered list lacked their \
+             database; the log of node {bootstrapper} would then name it as adopted."
         )))
     }
 

@@ -132,8 +132,9 @@ fn lost_majority_must_be_named_and_the_plan_confirmed() {
     assert_contains(&output, "Nothing was changed");
 
     cluster.kill(1);
-    let error = recover(&cluster, &["-yes", "-lost=node3"]).unwrap_err();
+    let error = recover(&cluster, &["-yes", "-lost=node3,2"]).unwrap_err();
     assert_contains(&error, "no response from node node2.");
+    assert_contains(&error, "`wallaby recover --lost node2,node3 --host ");
     let plan = recover(&cluster, &["-lost=node2,node3"]).unwrap_err();
     for name in ["default", "_catalog", "acme"] {
         let line = plan.lines().find(|line| line.starts_with(name));
@@ -219,6 +220,21 @@ fn archive_that_continues_the_survivor_is_the_source() {
     assert!(!cluster.log_text(2).contains("without --join"));
     replace(&mut cluster, &[2]);
     archive.run(&["verify"]).unwrap();
+}
+
+#[test]
+fn empty_replacements_may_be_named_as_lost() {
+    let mut cluster = start(3, &[]);
+    (1..3).for_each(|node| cluster.kill(node));
+    for node in 1..3 {
+        fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        cluster.start_node(node);
+    }
+    wait_responding(&mut cluster, "-lost=none");
+    recover(&cluster, &["-yes", "-lost=node2,node3"]).unwrap();
+    replace(&mut cluster, &[]);
+    BOTH.into_iter()
+        .for_each(|it| expect_rows(&mut cluster, it, &[1]));
 }
 
 #[test]
