@@ -333,7 +333,7 @@ impl Status {
     /// Completes the sentence "Waiting for".
     fn waiting_for(&self, flags: &StatusFlags, target: Option<u64>) -> String {
         if self.leader().is_none() {
-            return "a leader".to_owned();
+            return "a leader. If none is elected, `wallaby status` has the remedy.".to_owned();
         }
         if self.outcome(flags).is_ok() {
             return match self.lagging(target) {
@@ -386,10 +386,12 @@ impl Status {
         lines.extend(loads(health));
         let mut sections = vec![lines.join("\n")];
         sections.extend(health.problems.iter().map(problem));
-        let pending = health
-            .pending
-            .iter()
-            .map(|pending| format!("pending: {}", subject(&pending.check, &pending.node)));
+        let pending = health.pending.iter().map(|pending| {
+            format!(
+                "pending: {} (no result yet)",
+                subject(&pending.check, &pending.node)
+            )
+        });
         sections.push(pending.collect::<Vec<_>>().join("\n"));
         sections.retain(|section| !section.is_empty());
         sections
@@ -542,8 +544,15 @@ fn node_name(noun: &str, id: &str) -> String {
     }
 }
 
-/// What a failing or pending check concerns.
+/// What a failing or pending check concerns. The console has the same rule.
 fn subject(check: &str, node: &str) -> String {
+    // "available on node 3" would read as good news.
+    let check = match check {
+        "available" => "availability",
+        "redundant" => "redundancy",
+        "recoverable" => "recoverability",
+        other => other,
+    };
     escape_line(&format!("{check} on {}", node_name("node", node)))
 }
 

@@ -324,8 +324,8 @@ impl<'a> Judge<'a> {
             _ => Problem::critical(
                 "No majority of the replicas is reachable and intact.",
                 format!(
-                    "Start their nodes, or solve the other problems of those. Only if their data \
-                     or their logs are lost for good, run {}.",
+                    "Start the nodes that are down, and fix the other problems. Only if their \
+                     data or their logs are lost for good, run {}.",
                     recover_command(&self.survey.silent())
                 ),
             ),
