@@ -107,6 +107,7 @@ function edit(key, cell, shown) {
     const sql = `SELECT ${previews(view)} FROM ${identifier(view.name)}${where}`;
     return JSON.stringify(await read([sql], { level: "weak" })) === JSON.stringify([shown]);
   };
+  fill(find("rows-message"), "");
   rowEditor.open(view.table, key, { cell, isAsShown }, async (message) => {
     // This node may not have applied the change yet.
     await load({ total: undefined }, "weak");
