@@ -33,6 +33,15 @@ enum Cause {
     MisspeltKey { key: String, nearest: String },
     #[error("unknown key {key:?}; the keys are the flags that `wallaby {command} --help` lists")]
     UnknownKey { key: String, command: String },
+    #[error(
+        "{key:?} is a setting of `wallaby {other}`, not of `wallaby {command}`; a node and a \
+         command need different files, such as wallaby.toml and admin.toml"
+    )]
+    MisplacedKey {
+        key: String,
+        command: String,
+        other: &'static str,
+    },
     #[error("{0} must be a string, a whole number, true or false")]
     WrongType(String),
     #[error("{0} takes one value, not a list")]
@@ -64,7 +73,8 @@ pub(crate) fn expand(
         return Ok(());
     };
     let is_given = |flag: &Arg| flags.iter().any(|(name, _)| has_name(flag, name));
-    let read = read(&file, &commands, is_given).map_err(|cause| ConfigFileError { file, cause })?;
+    let read = read(&file, program, &commands, is_given)
+        .map_err(|cause| ConfigFileError { file, cause })?;
     arguments.splice(end..end, read);
     Ok(())
 }
@@ -82,6 +92,7 @@ fn find_flag<'a>(commands: &[&'a Command], name: &str) -> Option<&'a Arg> {
 
 fn read(
     file: &Path,
+    program: &Command,
     commands: &[&Command],
     is_given: impl Fn(&Arg) -> bool,
 ) -> Result<Vec<OsString>, Cause> {
@@ -98,7 +109,7 @@ fn read(
     let mut arguments = Vec::new();
     for (key, value) in table {
         let flag = find_flag(commands, &key).filter(|_| key != FLAG);
-        let flag = flag.ok_or_else(|| unknown_key(&key, commands))?;
+        let flag = flag.ok_or_else(|| unknown_key(&key, program, commands))?;
         let values = match value {
             Value::Array(values) if flag.get_value_delimiter().is_some() => values,
             Value::Array(_) => return Err(Cause::UnexpectedList(key)),
@@ -119,15 +130,25 @@ fn read(
     Ok(arguments)
 }
 
-fn unknown_key(key: &str, commands: &[&Command]) -> Cause {
-    let key = key.to_owned();
+fn unknown_key(key: &str, program: &Command, commands: &[&Command]) -> Cause {
+    let (key, command) = (key.to_owned(), commands[0].get_name().to_owned());
+    let other = if command == "serve" {
+        "status"
+    } else {
+        "serve"
+    };
+    let flags = Vec::from_iter(program.find_subcommand(other));
+    if key != FLAG && find_flag(&flags, &key).is_some() {
+        return Cause::MisplacedKey {
+            key,
+            command,
+            other,
+        };
+    }
     let nearest = commands.iter().find_map(|command| nearest(&key, command));
     match nearest.filter(|nearest| nearest != FLAG) {
         Some(nearest) => Cause::MisspeltKey { key, nearest },
-        None => Cause::UnknownKey {
-            key,
-            command: commands[0].get_name().to_owned(),
-        },
+        None => Cause::UnknownKey { key, command },
     }
 }
 
@@ -235,6 +256,7 @@ mod tests {
                 "[zzzzzzzzzzzz]",
                 "the flags that `wallaby serve --help` lists",
             ),
+            ("ca-cert = 'secret'", "a setting of `wallaby status`"),
             ("config = 'secret'", r#"unknown key "config""#),
             (
                 "node-id = ['secret']",

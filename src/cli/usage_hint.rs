@@ -35,6 +35,8 @@ pub(crate) enum UsageHint {
     ForeignDirectory(String),
     #[error("flags follow the command; start with `wallaby {0}`")]
     FlagBeforeCommand(String),
+    #[error("the console is a web page of every node, such as http://localhost:4001/console/")]
+    Console,
 }
 
 /// Checks a command line that names no command first. Yields `None` for those of rqlited: flags of
@@ -60,6 +62,7 @@ pub(crate) fn explain(arguments: &[OsString], program: &clap::Command) -> Option
     let word = word.to_owned();
     Some(match nearest_command(&word, program) {
         Some(nearest) => UsageHint::MisspeltCommand { word, nearest },
+        None if word == "console" => UsageHint::Console,
         None if is_foreign => UsageHint::ForeignDirectory(word),
         // `wallaby data -fk` gets rqlited's error about the order.
         None if arguments.len() > 1 && arguments[1].as_encoded_bytes().starts_with(b"-") => {
@@ -74,8 +77,11 @@ fn explain_flag(flag: &str, rest: &[OsString], program: &clap::Command) -> Optio
     let name = flag.trim_start_matches('-').split('=').next()?;
     let has_flag =
         |command: &clap::Command| command.get_arguments().any(|known| has_name(known, name));
-    let command = rest.iter().find_map(|word| program.find_subcommand(word))?;
-    (has_flag(command) && !has_flag(program.find_subcommand("serve")?))
+    let (index, command) = (rest.iter().enumerate())
+        .find_map(|(index, word)| Some((index, program.find_subcommand(word)?)))?;
+    // `serve` has `--config` too, but no command line of rqlited does.
+    let follows_config = name == "config" && index == usize::from(!flag.contains('='));
+    (has_flag(command) && (follows_config || !has_flag(program.find_subcommand("serve")?)))
         .then(|| UsageHint::FlagBeforeCommand(command.get_name().to_owned()))
 }
 
@@ -121,7 +127,9 @@ mod tests {
 
     #[test]
     fn hints_unless_rqlited_would_accept_the_line() {
-        let mistakes: [(&[&str], &str); 5] = [
+        let mistakes: [(&[&str], &str); 7] = [
+            (&["console"], "/console/"),
+            (&["--config", "a", "status"], "start with `wallaby status`"),
             (&["data"], "`wallaby serve data`"),
             (&["stauts"], "did you mean `wallaby status`?"),
             (&["databases", "list"], "did you mean `wallaby database`?"),
@@ -135,7 +143,8 @@ mod tests {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
         let file = explained(&[file]).unwrap();
         assert!(file.contains("wallaby import "), "{file}");
-        let known: [&[&str]; 6] = [
+        let known: [&[&str]; 7] = [
+            &["--config", "a", "--node-id", "status", "data"],
             &[],
             &["-node-id", "1", "backup"],
             &["demo"],
