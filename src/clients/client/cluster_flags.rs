@@ -50,6 +50,7 @@ pub struct ClusterFlags {
         value_parser = NonEmptyStringValueParser::new())]
     pub token: Option<String>,
     /// Certificates (PEM) of https:// nodes, or of their CA (default: the system's trust store).
+    /// Makes HOST:PORT mean https://HOST:PORT.
     #[arg(long, value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
 }
@@ -65,7 +66,7 @@ impl ClusterFlags {
         let user = self.user.as_deref();
         let mut user = user.map(|user| user.trim_end_matches(['\r', '\n']).to_owned());
         for host in &self.host {
-            let (url, url_user) = address::parse_host(host)?;
+            let (url, url_user) = self.parse_host(host)?;
             nodes.push(address::split_database(&url).0.to_owned());
             user = user.or(url_user);
         }
@@ -75,6 +76,16 @@ impl ClusterFlags {
         let user = user.map(prompt::with_password).transpose()?;
         let basic = user.map(|user| format!("Basic {}", STANDARD.encode(user)));
         Ok((nodes, basic))
+    }
+
+    /// Like [`address::parse_host`]. With `--ca-cert`, an address without a scheme means HTTPS,
+    /// because the credentials of a secure cluster must not be sent in the clear by mistake.
+    pub(crate) fn parse_host(&self, host: &str) -> Result<(String, Option<String>), UsageError> {
+        let (url, user) = address::parse_host(host)?;
+        if self.ca_cert.is_some() && !host.contains("://") {
+            return Ok((url.replacen("http", "https", 1), user));
+        }
+        Ok((url, user))
     }
 
     /// Asks for a missing password now, so that later connections do not ask again.

@@ -1,6 +1,6 @@
 //! Completes the commands in a remedy, so that they reach the cluster whose status has printed it.
 
-use crate::address::{parse_host, split_database};
+use crate::address::split_database;
 use crate::cluster_flags::ClusterFlags;
 
 /// These act on whichever cluster they reach, or on its archive.
@@ -34,7 +34,12 @@ fn connection(flags: &ClusterFlags, words: &[String]) -> String {
         let mut names = given.filter_map(|flag| flag.trim_start_matches('-').split('=').next());
         names.any(|given| given == name || (given, name) == ("to", "host"))
     };
-    let hosts = Vec::from_iter(flags.host.iter().filter_map(|host| parse_host(host).ok()));
+    let hosts = Vec::from_iter(
+        flags
+            .host
+            .iter()
+            .filter_map(|host| flags.parse_host(host).ok()),
+    );
     let names_database = hosts.iter().any(|(url, _)| split_database(url).1.is_some());
     let nodes = Vec::from_iter(hosts.iter().map(|(url, _)| split_database(url).0));
     let user = flags.user.as_ref().and_then(|user| user.split(':').next());

@@ -85,7 +85,7 @@ fn files_start_a_secure_cluster_that_later_runs_extend() {
     run(dir, &format!("shell -config prod/app.toml {sql}")).unwrap();
     for line in [
         "backup b.db -config prod/app.toml",
-        &format!("members -host https://{a} -ca-cert prod/ca.crt"),
+        &format!("members -host {a} -ca-cert prod/ca.crt"),
     ] {
         let error = run(dir, line).unwrap_err();
         assert!(
