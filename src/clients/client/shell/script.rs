@@ -29,14 +29,14 @@ impl Script {
         self.lines += 1;
         if !self.has_partial_statement() {
             let word = line.trim().trim_end_matches(';');
-            if word.eq_ignore_ascii_case("exit") || word.eq_ignore_ascii_case("quit") {
+            if EXITS.iter().any(|exit| word.eq_ignore_ascii_case(exit)) {
                 line = ".exit";
             }
             self.text.clear();
             self.consumed = 0;
         }
         // Only a semicolon can complete a statement. Without one, the text need not be rescanned.
-        self.needs_scan |= line.contains(';') || line.starts_with('.');
+        self.needs_scan |= line.contains(';') || line.starts_with(COMMAND_PREFIXES);
         self.text.push_str(line);
         self.text.push('\n');
     }
@@ -52,7 +52,7 @@ impl Script {
             return None;
         }
         let rest = &self.text[self.consumed..];
-        if self.consumed == 0 && rest.starts_with('.') {
+        if self.consumed == 0 && rest.starts_with(COMMAND_PREFIXES) {
             let command = rest.trim_end().to_owned();
             self.clear();
             return Some(Item::Command(command));
@@ -88,6 +88,10 @@ impl Script {
     }
 }
 
+const EXITS: [&str; 3] = ["exit", "quit", r"\q"];
+/// No statement starts with a backslash. Such a line is a command of psql, and gets an error.
+const COMMAND_PREFIXES: [char; 2] = ['.', '\\'];
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,6 +107,8 @@ mod tests {
             "  .5;",
             "",
             " SELECT 3; ",
+            r"\dt",
+            r"\q",
             "SELECT 4",
         ] {
             script.push(line);
@@ -115,7 +121,9 @@ mod tests {
             statement("SELECT 1;", 3),
             statement("SELECT\n  .5;", 3),
             statement("SELECT 3;", 6),
-            statement("SELECT 4", 7),
+            Item::Command(r"\dt".to_owned()),
+            Item::Command(".exit".to_owned()),
+            statement("SELECT 4", 9),
         ];
         assert_eq!(found, expected);
     }
