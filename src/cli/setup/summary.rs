@@ -52,6 +52,9 @@ pub(super) fn print(
     }
     sections.push(connect);
     sections.push(format!(
+        "The console is at https://{host}/console/. Log in as the user in {admin}."
+    ));
+    sections.push(format!(
         "Keep {dir} secret, and keep a copy of it away from the nodes. {}",
         if record.archive.is_some() {
             "Without its archive.key,\nthe archive cannot be restored. The nodes also need the \

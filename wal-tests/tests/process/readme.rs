@@ -2,11 +2,10 @@
 //! complete.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command};
-use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use check::programs;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -47,46 +46,31 @@ fn root_package_is_the_server() {
 
 #[test]
 fn local_cluster_example_works() {
-    if !are_installed(&["curl"]) {
+    if !are_installed(&["curl", "timeout"]) {
         return;
     }
     let readme = readme();
     let block = blocks(&readme, "Run a local cluster").remove(0);
-    let (nodes, requests): (Vec<&str>, Vec<&str>) = commands(&block)
-        .into_iter()
-        .filter(|command| !command.starts_with("cargo"))
-        .partition(|command| command.ends_with('&'));
-    assert_eq!(
-        (nodes.len(), requests.len()),
-        (3, 3),
-        "expected three nodes and three requests in the README"
-    );
-    let ports = free_ports(&block);
+    let mut script = commands(&block);
+    script.retain(|command| !command.starts_with("cargo"));
+    let script = with_ports(&script.join("\n"), &free_ports(&block));
     let directory = scratch::on_disk();
     std::os::unix::fs::symlink(process::binary(), directory.path().join("wallaby")).unwrap();
-    // Start the first node before the others try to join it, as when typing the commands by hand.
-    let (first, others) = nodes.split_first().unwrap();
-    let script = format!("{first}\nsleep 1\n{}\nwait", others.join("\n"));
-    let child = Command::new("sh")
-        .args(["-c", &with_ports(&script, &ports)])
+    let output = directory.path().join("output");
+    // The whole block is pasted at once.
+    let child = Command::new("timeout")
+        .args(["60", "sh", "-ec", &script])
         .current_dir(directory.path())
+        .stdout(fs::File::create(&output).unwrap())
         .process_group(0)
-        .spawn()
-        .unwrap();
-    let _group = ProcessGroup(child);
-    let responses: Vec<String> = requests
-        .iter()
-        .map(|request| retry_until_ok(directory.path(), &with_ports(request, &ports)))
-        .collect();
-    assert!(
-        responses[0].contains("\"last_insert_id\":1"),
-        "{responses:?}"
-    );
-    assert!(responses[1].contains("\"values\":[[1,"), "{responses:?}");
-    assert!(
-        responses[2].contains("\"reachable\": true"),
-        "{responses:?}"
-    );
+        .spawn();
+    let mut group = ProcessGroup(child.unwrap());
+    let status = group.0.wait().unwrap();
+    let output = fs::read_to_string(output).unwrap();
+    assert!(status.success(), "{output}");
+    assert!(output.contains("\"last_insert_id\":1"), "{output}");
+    assert!(output.contains("\"values\":[[1,"), "{output}");
+    assert_eq!(output.matches("\"reachable\": true").count(), 3, "{output}");
 }
 
 #[test]
@@ -137,30 +121,6 @@ fn endpoints_page_lists_every_route_with_its_permissions() {
         for permission in route.permissions {
             assert!(row.contains(&format!("`{}`", permission.name())), "{row}");
         }
-    }
-}
-
-/// Repeats a request until the cluster responds without an error.
-fn retry_until_ok(directory: &Path, request: &str) -> String {
-    let started = Instant::now();
-    loop {
-        let output = Command::new("sh")
-            .args(["-c", request])
-            .current_dir(directory)
-            .output();
-        let output = String::from_utf8(output.unwrap().stdout).unwrap();
-        let failed = output.is_empty() || output.contains("error") || output.contains("false,");
-        let failed = failed && !output.contains("\"reachable\": true");
-        // A node that is still joining knows no members, and possibly no leader.
-        let failed = failed || output == "{}" || output == "leader not found\n";
-        if !failed {
-            return output;
-        }
-        assert!(
-            started.elapsed() < Duration::from_secs(60),
-            "{request}: {output}"
-        );
-        thread::sleep(Duration::from_millis(200));
     }
 }
 
