@@ -29,7 +29,26 @@ fn archives_of_0_5_0_restore_and_continue() {
 
 #[test]
 fn named_databases_and_interrupted_joins_of_0_5_0_continue() {
-    let example = unpack("0.5.0-cluster");
+    continue_cluster("0.5.0-cluster");
+}
+
+#[test]
+fn data_directories_of_0_6_0_open() {
+    open_data_directories("0.6.0");
+}
+
+#[test]
+fn archives_of_0_6_0_restore_and_continue() {
+    continue_archives("0.6.0");
+}
+
+#[test]
+fn named_databases_and_interrupted_joins_of_0_6_0_continue() {
+    continue_cluster("0.6.0-cluster");
+}
+
+fn continue_cluster(name: &str) {
+    let example = unpack(name);
     let archive = Archive::new();
     copy(&example.path().join("archive"), &archive.path("archive"));
     for name in NAMED {
@@ -53,7 +72,7 @@ fn named_databases_and_interrupted_joins_of_0_5_0_continue() {
     for node in 0..3 {
         // A rebuild would hide that a file could not be read.
         assert!(!cluster.log_text(node).contains("new Raft ID"));
-        assert!(!has_log_suffix(cluster.data_dir(node)));
+        assert!(!has_segment(cluster.data_dir(node), "log"));
     }
     let resumed = (cluster.log_text(2).lines())
         .any(|line| line.contains("receiving snapshot") && !line.contains("kept=0"));
@@ -174,7 +193,7 @@ fn store_cluster_example_by_hand() {
             .then_some(())
             .ok_or_else(String::new)
     });
-    kill_when(&mut cluster, 1, has_log_suffix);
+    kill_when(&mut cluster, 1, |dir| has_segment(dir, "seg"));
     kill_when(&mut cluster, 2, |dir| {
         fs::metadata(dir.join("incoming-pages")).is_ok_and(|it| it.len() > 1 << 20)
     });
@@ -200,13 +219,13 @@ fn kill_when(cluster: &mut ProcessCluster, node: usize, is_in_state: impl Fn(&Pa
     );
 }
 
-/// Whether the default database has a segment named `*.log`.
-fn has_log_suffix(dir: &Path) -> bool {
+/// Whether the default database has a segment with this extension. Release 0.5.0 also used `log`.
+fn has_segment(dir: &Path, extension: &str) -> bool {
     let mut files = fs::read_dir(dir.join("log"))
         .into_iter()
         .flatten()
         .flatten();
-    files.any(|file| file.path().extension().is_some_and(|it| it == "log"))
+    files.any(|file| file.path().extension().is_some_and(|it| it == extension))
 }
 
 /// Changes a file that ends with its CRC-32.
