@@ -111,10 +111,10 @@ impl RecoverFlags {
         if plan.unexplained.is_empty() {
             return Ok(plan);
         }
-        // `--lost` may have names that belong to no member, so the nodes list all silent ones.
-        let lost = Vec::new();
-        let silent = send(cluster, &RecoverRequest { lost, ..request })?.unexplained;
-        let command = format!("`wallaby recover --lost {}`", silent.join(","));
+        let mut command = format!("`wallaby recover --lost {}", plan.silent.join(","));
+        command.extend(self.from.iter().map(|from| format!(" --from {from}")));
+        command.extend(self.name.iter().map(|name| format!(" {name}")));
+        command.push('`');
         Err(ClientError::NotNamedAsLost {
             command: remedy::with_connection(&command, &self.cluster),
             silent: plan.unexplained,

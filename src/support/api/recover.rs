@@ -32,6 +32,8 @@ pub struct Confirmed {
 pub struct Plan {
     /// The IDs of the members that respond.
     pub survivors: Vec<String>,
+    /// The members that do not respond.
+    pub silent: Vec<String>,
     /// The members that neither respond nor are named as lost. If there are any, nothing is
     /// planned.
     pub unexplained: Vec<String>,

@@ -69,12 +69,13 @@ impl Recoverer {
         if let Some(busy) = call.survivors.values().find(|node| node.is_recovering) {
             return Err(in_progress(&busy.name));
         }
-        // An empty node that has taken the name of a lost one does not bring it back.
-        let has_data = |node: &&Presence| node.log_index.is_some() || node.awaits_rebuild;
-        let mut nodes = call.survivors.values().filter(has_data);
         let lost = &request.lost;
-        if let Some(node) = nodes.find(|it| lost.contains(&it.name) || lost.contains(&it.raft_addr))
-        {
+        // An empty node that has taken the name of a lost one does not bring it back.
+        let is_named = |node: &&Presence| {
+            let has_data = node.log_index.is_some() || node.awaits_rebuild;
+            (has_data && lost.contains(&node.name)) || lost.contains(&node.raft_addr)
+        };
+        if let Some(node) = call.survivors.values().find(is_named) {
             return Err(DatabaseError::Invalid(format!(
                 "node {} responds, so it is not lost; stop it, or remove it from --lost",
                 node.name
@@ -82,6 +83,7 @@ impl Recoverer {
         }
         let mut plan = Plan {
             survivors: call.survivors.keys().cloned().collect(),
+            silent: call.silent.clone(),
             unexplained: Vec::from_iter(
                 call.silent.iter().filter(|it| !lost.contains(it)).cloned(),
             ),

@@ -40,6 +40,16 @@ impl RollCall {
 
     fn of(nodes: &Nodes, replies: &BTreeMap<String, Result<Option<Presence>>>) -> Result<Self> {
         let present = || replies.values().flatten().flatten();
+        // An empty replacement would hide the original, which may still be part of a quorum.
+        for node in present() {
+            let is_namesake = |it: &&Presence| it.name == node.name && it.raft_id != node.raft_id;
+            if let Some(other) = present().find(is_namesake) {
+                return Err(DatabaseError::Invalid(format!(
+                    "the nodes at {} and {} both have the ID {}; stop the newer one",
+                    node.raft_addr, other.raft_addr, node.name
+                )));
+            }
+        }
         let newest = present().filter(|node| node.log_index.is_some());
         let newest = newest.max_by_key(|node| node.log_index);
         // Without a log, no list of members is current, so every known address counts.

@@ -226,6 +226,15 @@ fn archive_that_continues_the_survivor_is_the_source() {
 fn empty_replacements_may_be_named_as_lost() {
     let mut cluster = start(3, &[]);
     (1..3).for_each(|node| cluster.kill(node));
+    // But none may stand in for a node that still runs.
+    let join = ["-join", cluster.flag(0, "-raft-addr")];
+    let mut namesake = ProcessCluster::prepare(1, &Formation::Join, &join);
+    namesake.start_node(0);
+    namesake.wait_log(0, "cluster id assigned");
+    let error = recover(&namesake, &["-yes", "-lost=node1,node2,node3"]).unwrap_err();
+    assert_contains(&error, "both have the ID node1");
+    namesake.kill(0);
+
     for node in 1..3 {
         fs::remove_dir_all(cluster.data_dir(node)).unwrap();
         cluster.start_node(node);
