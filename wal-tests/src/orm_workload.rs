@@ -302,4 +302,5 @@ const CONNECTION_LOST: [&str; 11] = [
 ];
 
 /// How the clients report nginx's response to a request in flight on a killed node, in lower case.
-const BAD_GATEWAY: [&str; 2] = ["bad gateway", "status 502"];
+/// GORM discards the error of a savepoint, and reports only that the stream is closed.
+const BAD_GATEWAY: [&str; 3] = ["bad gateway", "status 502", "stream is closed"];

@@ -11,6 +11,7 @@ SERVER_ERRORS = [
     (500, r"^stepdown: "),  # As in rqlite, if the named node cannot become the leader.
     (501, r"^pprof is not available"),
     (503, r"leader not found|not contactable|timed out|timeout"),  # A `timeout` near zero.
+    (503, r"name the founding nodes"),  # `/init` with addresses at which no node runs.
     (504, r"timed out"),  # The same, or a Raft index that is never reached.
 ]
 
@@ -19,7 +20,9 @@ BEYOND_THE_SCHEMA = [
     # Parameters that depend on each other or on the body.
     r"freshness_strict requires|`tables` requires fmt=sql|`vacuum` applies only|`from` is required",
     r"^no statements|^invalid JSON body|^invalid request\n|Idempotency-Key was used",
-    r"use only one of `database` and `after`",
+    r"use only one of `database` and `after`|a confirmation needs a database",
+    # The state of the cluster.
+    r"^the cluster exists|so it is not lost",
     # A queued write that waits, with a `timeout` near zero.
     r"^queue wait timeout",
     # The content of strings and uploads.
