@@ -24,7 +24,8 @@ use crate::cli::logging::{self, LogFormat, LogOptions};
 /// The flags of `wallaby mount`.
 #[derive(clap::Args)]
 #[command(mut_arg("ca_cert", |flag| flag.help(
-    "CA certificates (PEM) for verifying https:// nodes (default: the system's trust store)"
+    "CA certificates (PEM) for verifying https:// nodes (default: the system's trust store). \
+     Makes HOST:PORT mean https://HOST:PORT"
 )))]
 #[command(mut_arg("database", |flag| flag.value_name("LIST").help(
     "Database to mount, or for a directory a comma-separated list (default: `default`)"

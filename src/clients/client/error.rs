@@ -290,10 +290,7 @@ pub enum UsageError {
     #[error("{path} is a directory; if it is an archive, use file://{path}", path = .0.display())]
     SourceIsDirectory(PathBuf),
     /// A load takes a database or SQL, and needs no table name.
-    #[error(
-        "to load a CSV file into a table, run `wallaby shell '.import {} TABLE'`",
-        .0.display()
-    )]
+    #[error("{} is a CSV file; load it in `wallaby shell`, with .import FILE TABLE", .0.display())]
     CsvFile(PathBuf),
     /// `database delete default`.
     #[error("the default database cannot be deleted; to empty it, drop its tables")]
