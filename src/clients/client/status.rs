@@ -544,15 +544,8 @@ fn node_name(noun: &str, id: &str) -> String {
     }
 }
 
-/// What a failing or pending check concerns. The console has the same rule.
+/// What a failing or pending check concerns.
 fn subject(check: &str, node: &str) -> String {
-    // "available on node 3" would read as good news.
-    let check = match check {
-        "available" => "availability",
-        "redundant" => "redundancy",
-        "recoverable" => "recoverability",
-        other => other,
-    };
     escape_line(&format!("{check} on {}", node_name("node", node)))
 }
 
@@ -561,7 +554,10 @@ fn problem(problem: &Problem) -> String {
     let [severity, cause, remedy] =
         [&problem.severity, &problem.cause, &problem.remedy].map(|text| escape_line(text));
     let subject = subject(&problem.check, &problem.node);
-    let mut lines = format!("{severity}: {subject}\n  {cause}");
+    // "available on node 3" would read as good news. The console has the same rule.
+    let is_promise = ["available", "redundant", "recoverable"].contains(&problem.check.as_str());
+    let negation = if is_promise { "not " } else { "" };
+    let mut lines = format!("{severity}: {negation}{subject}\n  {cause}");
     if !databases.is_empty() {
         let names = databases.iter().take(NAMES_MAX);
         let names: Vec<String> = names.map(|name| escape_line(name)).collect();

@@ -39,7 +39,7 @@ export function show({ status, promises, reasons, notes, problems, pending, arch
     parts.unshift(element("p", `The cluster has ${count(problems.length, "problem")}.`, status));
   }
   if (pending.length > 0) {
-    const names = pending.map(({ check, node }) => subject(check, node));
+    const names = pending.map(({ check, node }) => `${check} on ${nodeName(node)}`);
     parts.push(element("p", `Not known yet: ${names.join(", ")}.`, "soft"));
   }
   update(find("verdicts"), ...PROMISES.map((title) =>
@@ -50,19 +50,13 @@ export function show({ status, promises, reasons, notes, problems, pending, arch
   if (archive) update(find("archive"), ...archiveDetails(archive));
 }
 
-// "available on node 3" would read as good news.
-function subject(check, node) {
-  const nouns = {
-    available: "availability", redundant: "redundancy", recoverable: "recoverability",
-  };
-  return `${nouns[check] ?? check} on ${nodeName(node)}`;
-}
-
 function problem({ severity, check, node, databases, cause, remedy }) {
+  // "available on node 3" would read as good news.
+  const negation = PROMISES.some((title) => title.toLowerCase() === check) ? "not " : "";
   const more = databases.length > 100 ? ` and ${databases.length - 100} more` : "";
   const names = `Databases: ${databases.slice(0, 100).join(", ")}${more}`;
   return element("div", [
-    element("strong", `${severity}: ${subject(check, node)}`),
+    element("strong", `${severity}: ${negation}${check} on ${nodeName(node)}`),
     element("p", withNodeNames(cause)),
     ...(databases.length > 0 ? [element("p", names)] : []),
     element("p", withNodeNames(`Remedy: ${remedy}`), "soft"),
