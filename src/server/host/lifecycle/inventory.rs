@@ -76,8 +76,8 @@ impl Inventory {
     /// Records that the directories were compared with the catalog, which has resulted in `view`.
     pub(crate) fn record_scan(&self, view: &BTreeMap<GroupKey, ReplicaView>, has_caught_up: bool) {
         let mut entries = self.entries.lock();
-        // A finding on disk asks for an examination. Once that has found the replica broken, the
-        // judge reports it, and knows whether its database still matters.
+        // A scan reads old findings from the disk again. Drop those of replicas that are known to
+        // be broken: the health assessment reports these itself, and allows for a deleted database.
         for (key, known) in &mut entries.problems {
             if view.get(key).map(|it| it.condition) == Some(Condition::Broken) {
                 known.retain(|finding| finding.check != Check::Corruption);

@@ -45,7 +45,7 @@ impl RollCall {
             let is_namesake = |it: &&Presence| it.name == node.name && it.raft_id != node.raft_id;
             if let Some(other) = present().find(is_namesake) {
                 return Err(DatabaseError::Invalid(format!(
-                    "the nodes at {} and {} both have the ID {}; stop the newer one",
+                    "the nodes at {} and {} both have the ID {}; stop the empty replacement",
                     node.raft_addr, other.raft_addr, node.name
                 )));
             }
