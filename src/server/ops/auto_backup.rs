@@ -61,6 +61,7 @@ pub fn back_up(
         runtime: Handle::current(),
         last_hash: None,
         last_prefix: String::new(),
+        stored_at: None,
         is_writable: false,
         had_conflict: false,
     };
@@ -76,6 +77,8 @@ struct Task {
     last_hash: Option<String>,
     /// The file name prefix of this leader's last upload.
     last_prefix: String,
+    /// When the backup at the configured path was written, according to the last probe.
+    stored_at: Option<SystemTime>,
     /// Whether an upload could be started, with no failure since.
     is_writable: bool,
     /// Whether the backup at the configured path was seen to hold other data.
@@ -85,7 +88,7 @@ struct Task {
 impl Task {
     fn run(mut self, stop_signal: &StopSignal) {
         let interval = self.options.interval;
-        let mut due = Instant::now() + interval;
+        let mut due = Instant::now();
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
         let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
@@ -99,7 +102,7 @@ impl Task {
                 self.last_hash = None;
                 failed_upload = None;
             }
-            let is_due = Instant::now() >= due;
+            let is_due = is_leader && Instant::now() >= due;
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
             pause = POLL_INTERVAL.min(interval);
             follower_pause = if is_leader {
@@ -110,7 +113,7 @@ impl Task {
             if !probes.is_due(&self.database) && !is_due && !has_new_role {
                 continue;
             }
-            let uploads = is_leader && is_due;
+            let uploads = is_due && !has_new_role;
             let result = self
                 .round(is_leader, uploads)
                 .map_err(|error| self.failure(&error));
@@ -120,10 +123,10 @@ impl Task {
                 self.database
                     .counters()
                     .add(NodeCounter::UploadsFailed, result.is_err().into());
-            }
-            if is_due {
                 let retry = failed_upload.as_ref().map(|_| interval.min(RETRY_INTERVAL));
                 due = Instant::now() + retry.unwrap_or(interval);
+            } else if has_new_role {
+                due = due.max(Instant::now() + self.time_until_outdated());
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
@@ -136,6 +139,15 @@ impl Task {
                     .report_as_follower(Check::AutoBackup, problem);
             }
         }
+    }
+
+    /// How long the stored backup is still younger than the interval. A new leader waits only for
+    /// that time, because regular restarts could otherwise postpone every backup.
+    fn time_until_outdated(&self) -> Duration {
+        self.stored_at.map_or(Duration::ZERO, |stored_at| {
+            let age = stored_at.elapsed().unwrap_or_default();
+            self.options.interval.saturating_sub(age)
+        })
     }
 
     /// Warns of named databases without any backup, unless `--archive off` accepts that.
@@ -156,6 +168,7 @@ impl Task {
         uploads: bool,
     ) -> Result<Option<Problem>, AutoBackupError> {
         let stored = self.probe()?.filter(|_| !self.options.is_timestamped);
+        self.stored_at = stored.as_ref().map(|stored| stored.modified);
         // After a slow probe, the backup may be the newer one of the next leader.
         if !is_leader || !self.database.is_leader() {
             return Ok(None);

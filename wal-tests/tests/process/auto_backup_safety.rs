@@ -5,6 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
@@ -126,6 +127,40 @@ fn wiped_node_leaves_the_backup_intact() {
     });
     back_up(cluster, dir, "db", 5);
     assert_eq!(values(dir, "before-"), [1]);
+}
+
+#[test]
+fn restart_continues_the_schedule() {
+    let scratch = scratch::on_disk();
+    let dir = scratch.path();
+    let sub = json!({"dir": dir, "name": "db"});
+    let config =
+        json!({"version": 1, "type": "file", "interval": "24h", "no_compress": true, "sub": sub});
+    let cluster = &mut start_with(dir, &config, false);
+    let wait_backup = |cluster: &mut ProcessCluster, value: i64| {
+        cluster.wait("the backup", |_| {
+            let found = values(dir, "db");
+            (found == [value]).then_some(()).ok_or(format!("{found:?}"))
+        });
+    };
+    execute(cluster, "CREATE TABLE t AS SELECT 1 AS v");
+    restart(cluster, |_| {});
+    wait_backup(cluster, 1);
+
+    execute(cluster, "UPDATE t SET v = 2");
+    restart(cluster, |_| {
+        let backup = fs::File::open(dir.join("db")).unwrap();
+        let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
+        backup.set_modified(yesterday).unwrap();
+    });
+    wait_backup(cluster, 2);
+
+    // A restart after a mistake must not replace the backup before its time.
+    execute(cluster, "UPDATE t SET v = 3");
+    restart(cluster, |_| {});
+    wait_health(cluster, "[]");
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(values(dir, "db"), [2]);
 }
 
 #[test]
