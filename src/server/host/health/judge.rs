@@ -316,7 +316,10 @@ impl<'a> Judge<'a> {
     }
 
     fn explain_lost_quorum(&mut self, name: &str, replicas: &Replicas<'_>) {
-        let worst = replicas.voters().max_by_key(|(_, fitness)| *fitness);
+        // All databases that have lost the same nodes then share one finding.
+        let worst = replicas
+            .voters()
+            .max_by_key(|(node, fitness)| (*fitness, *node));
         let problem = match worst {
             // The checks of the nodes describe the default database.
             _ if name == DEFAULT_NAME && !self.health.findings.is_empty() => return,

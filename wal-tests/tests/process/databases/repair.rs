@@ -226,6 +226,22 @@ fn lost_quorum_is_reported_and_recovered_on_command() {
 }
 
 #[test]
+fn outage_is_one_problem_for_all_databases() {
+    let (mut cluster, _) = asleep(["a", "b", "c", "d"]);
+    (1..3).for_each(|node| cluster.kill(node));
+    cluster.wait("one problem", |cluster| {
+        let status = cluster.client().json(cluster.address(0), "/status")?;
+        let problems = status["health"]["problems"].as_array().into_iter();
+        let unavailable = problems.flatten().filter(|it| it["check"] == "available");
+        let names = Value::from_iter(unavailable.map(|it| it["databases"].clone()));
+        let found = json!([names, status["databases"]["with_problems"]]);
+        (found == json!([[["_catalog", "a", "b", "c", "d"]], 4]))
+            .then_some(())
+            .ok_or(found.to_string())
+    });
+}
+
+#[test]
 fn peers_file_recovers_the_catalog() {
     let (mut cluster, [old]) = asleep(["acme"]);
     (0..3).for_each(|node| cluster.kill(node));
