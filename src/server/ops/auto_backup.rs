@@ -61,7 +61,8 @@ pub fn back_up(
         runtime: Handle::current(),
         last_hash: None,
         last_prefix: String::new(),
-        stored_at: None,
+        due: Instant::now(),
+        is_scheduled: false,
         is_writable: false,
         had_conflict: false,
     };
@@ -77,8 +78,10 @@ struct Task {
     last_hash: Option<String>,
     /// The file name prefix of this leader's last upload.
     last_prefix: String,
-    /// When the backup at the configured path was written, according to the last probe.
-    stored_at: Option<SystemTime>,
+    /// The earliest time for the next backup.
+    due: Instant,
+    /// Whether this leader has seen the store, and has adjusted `due` to what it holds.
+    is_scheduled: bool,
     /// Whether an upload could be started, with no failure since.
     is_writable: bool,
     /// Whether the backup at the configured path was seen to hold other data.
@@ -88,7 +91,6 @@ struct Task {
 impl Task {
     fn run(mut self, stop_signal: &StopSignal) {
         let interval = self.options.interval;
-        let mut due = Instant::now();
         // A successful probe does not show that a failed upload would now succeed.
         let mut failed_upload = None;
         let mut probes = IdleBackoff::new(PROBE_INTERVAL, IDLE_PROBE_INTERVAL);
@@ -100,9 +102,10 @@ impl Task {
                 self.database.is_leader() && self.database.restoring().check_restored().is_ok();
             if !is_leader {
                 self.last_hash = None;
+                self.is_scheduled = false;
                 failed_upload = None;
             }
-            let is_due = is_leader && Instant::now() >= due;
+            let is_due = self.is_scheduled && Instant::now() >= self.due;
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
             pause = POLL_INTERVAL.min(interval);
             follower_pause = if is_leader {
@@ -113,20 +116,17 @@ impl Task {
             if !probes.is_due(&self.database) && !is_due && !has_new_role {
                 continue;
             }
-            let uploads = is_due && !has_new_role;
             let result = self
-                .round(is_leader, uploads)
+                .round(is_leader, is_due)
                 .map_err(|error| self.failure(&error));
             self.is_writable &= result.is_ok();
-            if uploads {
+            if is_due {
                 failed_upload = result.clone().err();
                 self.database
                     .counters()
                     .add(NodeCounter::UploadsFailed, result.is_err().into());
                 let retry = failed_upload.as_ref().map(|_| interval.min(RETRY_INTERVAL));
-                due = Instant::now() + retry.unwrap_or(interval);
-            } else if has_new_role {
-                due = due.max(Instant::now() + self.time_until_outdated());
+                self.due = Instant::now() + retry.unwrap_or(interval);
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
@@ -141,13 +141,20 @@ impl Task {
         }
     }
 
-    /// How long the stored backup is still younger than the interval. A new leader waits only for
-    /// that time, because regular restarts could otherwise postpone every backup.
-    fn time_until_outdated(&self) -> Duration {
-        self.stored_at.map_or(Duration::ZERO, |stored_at| {
-            let age = stored_at.elapsed().unwrap_or_default();
-            self.options.interval.saturating_sub(age)
-        })
+    /// Sets the time of a new leader's first backup. The interval counts from the stored backup,
+    /// because regular restarts could otherwise postpone every backup. The backup of another
+    /// cluster gets a whole interval, so that a short-lived copy leaves it alone.
+    fn schedule(&mut self, stored: Option<&StoredBackup>, decision: &Decision) {
+        let interval = self.options.interval;
+        let pause = match (stored, decision) {
+            (None, _) => Duration::ZERO,
+            (Some(stored), Decision::Replace) => {
+                interval.saturating_sub(stored.modified.elapsed().unwrap_or_default())
+            }
+            (Some(_), Decision::TakeOver | Decision::Conflict(_)) => interval,
+        };
+        self.due = self.due.max(Instant::now() + pause);
+        self.is_scheduled = true;
     }
 
     /// Warns of named databases without any backup, unless `--archive off` accepts that.
@@ -168,7 +175,6 @@ impl Task {
         uploads: bool,
     ) -> Result<Option<Problem>, AutoBackupError> {
         let stored = self.probe()?.filter(|_| !self.options.is_timestamped);
-        self.stored_at = stored.as_ref().map(|stored| stored.modified);
         // After a slow probe, the backup may be the newer one of the next leader.
         if !is_leader || !self.database.is_leader() {
             return Ok(None);
@@ -189,6 +195,9 @@ impl Task {
             Some(Decision::Replace) if self.had_conflict => Decision::TakeOver,
             decision => decision.unwrap_or(Decision::Replace),
         };
+        if !self.is_scheduled {
+            self.schedule(stored.as_ref(), &decision);
+        }
         let (prefix, conflict) = match decision {
             // A paused leader finds its successor's backup before it learns of the election.
             Decision::Conflict(_) if !self.is_confirmed_leader() => return Ok(None),

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
@@ -133,34 +133,36 @@ fn wiped_node_leaves_the_backup_intact() {
 fn restart_continues_the_schedule() {
     let scratch = scratch::on_disk();
     let dir = scratch.path();
-    let sub = json!({"dir": dir, "name": "db"});
-    let config =
-        json!({"version": 1, "type": "file", "interval": "24h", "no_compress": true, "sub": sub});
-    let cluster = &mut start_with(dir, &config, false);
-    let wait_backup = |cluster: &mut ProcessCluster, value: i64| {
-        cluster.wait("the backup", |_| {
-            let found = values(dir, "db");
-            (found == [value]).then_some(()).ok_or(format!("{found:?}"))
-        });
+    let config = |interval: &str| {
+        json!({"version": 1, "type": "file", "interval": interval, "no_compress": true,
+            "sub": {"dir": dir, "name": "db"}})
     };
+    let has_value = |value: i64| {
+        let found = values(dir, "");
+        (found == [value]).then_some(()).ok_or(format!("{found:?}"))
+    };
+    // Long enough for a backup that is due.
+    let run_briefly = |cluster: &mut ProcessCluster| {
+        wait_health(cluster, "[]");
+        std::thread::sleep(Duration::from_secs(2));
+    };
+    let cluster = &mut start_with(dir, &config("24h"), false);
     execute(cluster, "CREATE TABLE t AS SELECT 1 AS v");
     restart(cluster, |_| {});
-    wait_backup(cluster, 1);
+    cluster.wait("the missing backup", |_| has_value(1));
 
     execute(cluster, "UPDATE t SET v = 2");
-    restart(cluster, |_| {
-        let backup = fs::File::open(dir.join("db")).unwrap();
-        let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
-        backup.set_modified(yesterday).unwrap();
-    });
-    wait_backup(cluster, 2);
-
-    // A restart after a mistake must not replace the backup before its time.
-    execute(cluster, "UPDATE t SET v = 3");
     restart(cluster, |_| {});
-    wait_health(cluster, "[]");
-    std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(values(dir, "db"), [2]);
+    run_briefly(cluster);
+    has_value(1).expect("a restart must not replace a recent backup");
+
+    fs::write(dir.join("config.json"), config("10s").to_string()).unwrap();
+    let is_backed_up = (0..10).any(|_| {
+        restart(cluster, |_| {});
+        run_briefly(cluster);
+        has_value(2).is_ok()
+    });
+    assert!(is_backed_up, "restarts have postponed every backup");
 }
 
 #[test]
