@@ -349,9 +349,16 @@ impl Session {
                 all.extend(
                     foreign_keys.map(|is_on| json!(format!("PRAGMA request_foreign_keys={is_on}"))),
                 );
+                let is_select = statements.len() == 1
+                    && first.is_some_and(|sql| statement::has_verb(sql, &["SELECT"]));
                 let count = all.len();
                 all.extend(statements);
-                without_first_results(self.autocommit(query, all)?, count)
+                match self.autocommit(query, all) {
+                    Err(ClientError::OutcomeUnknown { url, source }) if is_select => {
+                        Err(ClientError::Unreachable(vec![(url, source)]))
+                    }
+                    response => without_first_results(response?, count),
+                }
             }
         }
     }
