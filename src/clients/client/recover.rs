@@ -247,8 +247,11 @@ fn describe(plan: &Plan) -> String {
     if copies().any(|copy| copy.fate == Fate::Source) {
         lines.push(LOSS.to_owned());
     }
-    let has_default = plan.databases.iter().any(|it| it.name == DEFAULT);
-    if has_default || copies().any(|copy| copy.fate == Fate::Discarded) {
+    // A node that does not continue the default database rejoins with a new copy.
+    let default = plan.databases.iter().filter(|it| it.name == DEFAULT);
+    let mut survivors = default.flat_map(|it| &it.copies);
+    let has_rejoining = survivors.any(|copy| copy.node.is_some() && copy.fate != Fate::Source);
+    if has_rejoining || copies().any(|copy| copy.fate == Fate::Discarded) {
         let aside = plan.aside;
         lines.push(format!(
             "Copies that are set aside stay in their data directories, in replaced-{aside}."
@@ -268,7 +271,7 @@ fn row(database: &str, copy: &CopyPlan) -> [String; 5] {
     let about = if copy.lacks_log { "about " } else { "" };
     let fate = match copy.fate {
         Fate::Source => "continue from here",
-        Fate::Contained => "nothing to lose",
+        Fate::Contained => "not needed",
         Fate::Discarded => "LOSE the commits that only this copy has",
         Fate::Undecided => "?",
     };
@@ -283,7 +286,7 @@ fn row(database: &str, copy: &CopyPlan) -> [String; 5] {
 
 const DEFAULT: &str = "default";
 const CATALOG: &str = "_catalog";
-const LOSS: &str = "Later commits that only the lost nodes or the lost logs had are lost.";
+const LOSS: &str = "If a lost node or log had later commits, they cannot be recovered.";
 const PLAN: &str = "The databases will be recovered as shown.";
 const WARNING: &str = "The lost nodes must never run again with their data.";
 const INTACT: &str = "Every database has a quorum, and none has diverged. Nothing was changed.";

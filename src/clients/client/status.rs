@@ -65,7 +65,7 @@ pub fn run(flags: &StatusFlags) -> Result<(), ClientError> {
     match (stop, &verdict) {
         (Some(_), Err(ClientError::UnknownMember(_) | ClientError::HealthHidden)) => {}
         (Some(node), _) => report(status.render_stop(node), &status.json),
-        (None, _) => report(status.render(), &status.json),
+        (None, _) => report(status.render(flags.cluster.host.len()), &status.json),
     }
     verdict
 }
@@ -96,7 +96,7 @@ pub(crate) fn wait_healthy(
         };
         let progress = status.restore_progress();
         if progress.is_none() || progress == earlier {
-            note(status.render());
+            note(status.render(connection.host.len()));
             return Err(error);
         }
         earlier = progress;
@@ -333,12 +333,13 @@ impl Status {
     /// Completes the sentence "Waiting for".
     fn waiting_for(&self, flags: &StatusFlags, target: Option<u64>) -> String {
         if self.leader().is_none() {
-            return "a leader. If none is elected, `wallaby status` has the remedy.".to_owned();
+            return "a leader. If this takes long, run the status without waiting to see why."
+                .to_owned();
         }
         if self.outcome(flags).is_ok() {
             return match self.lagging(target) {
                 Some(member) => format!("{} to catch up", node_name("node", &member.id)),
-                None => "the other nodes of --host to join".to_owned(),
+                None => "the other nodes that you have named to join".to_owned(),
             };
         }
         let Some(health) = &self.health else {
@@ -418,7 +419,8 @@ impl Status {
     }
 
     /// The promises and problems, and then the members, mounts, archive and change data capture.
-    pub(crate) fn render(&self) -> String {
+    /// `hosts` is the number of nodes that the user has named.
+    pub(crate) fn render(&self, hosts: usize) -> String {
         let mut sections = self.assessment();
         sections.push(overview(&self.members));
         sections.extend(
@@ -436,7 +438,13 @@ impl Status {
         }
         let capture = self.changes.as_ref().filter(|changes| changes.enabled);
         sections.extend(capture.map(changes::summary));
-        if self.check_all().is_ok() {
+        if self.check_promises().is_ok() && self.members.len() < hosts.min(3) {
+            sections.push(format!(
+                "warning: The cluster works, but has only {} of the {hosts} nodes that you have \
+                 named. Start the others.",
+                self.members.len()
+            ));
+        } else if self.check_all().is_ok() {
             sections.push("The cluster is healthy: all checks pass.".to_owned());
         } else if self.check_promises().is_ok() {
             sections.push("The promises hold. The warnings above are advice.".to_owned());

@@ -248,7 +248,7 @@ fn show(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
 
 fn show_status(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     let status = status::Status::fetch(&session.cluster)?;
-    session.output.write(&(status.render() + "\n"))
+    session.output.write(&(status.render(1) + "\n"))
 }
 
 const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];

@@ -140,6 +140,7 @@ fn lost_majority_must_be_named_and_the_plan_confirmed() {
         let line = plan.lines().find(|line| line.starts_with(name));
         assert_contains(line.unwrap_or(&plan), "continue from here");
     }
+    assert!(!plan.contains("set aside"), "{plan}");
     assert!(!cluster.log_text(0).contains("restarting"));
 
     let process = cluster.process_id(0);
@@ -149,6 +150,13 @@ fn lost_majority_must_be_named_and_the_plan_confirmed() {
     replicate(&mut cluster, 2, &[0]);
     let output = recover(&cluster, &["-yes", "-lost=node2,node3"]).unwrap();
     assert_contains(&output, "Nothing was changed");
+    let hosts = [0, 1, 2].map(|node| cluster.address(node)).join(",");
+    cluster.wait("the status to miss the lost nodes", |_| {
+        let status = run(&["status", "-host", &hosts]).stdout;
+        let status = String::from_utf8(status).unwrap();
+        let is_missed = status.contains("only 1 of the 3 nodes");
+        is_missed.then_some(()).ok_or(status)
+    });
 
     // A single old node that returns is rejected.
     cluster.start_node(1);
