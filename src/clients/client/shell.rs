@@ -158,7 +158,7 @@ fn greeting(cluster: &Cluster) -> String {
             },
         ) => format!("Cannot run queries: {error}"),
         _ => format!(
-            "Connected to {}. Foreign keys are on. Enter .help for usage.",
+            "Connected to {}. This session checks foreign keys. Enter .help for usage.",
             cluster.node()
         ),
     }
