@@ -707,8 +707,8 @@ const REPLACED: &str = "a recovery has replaced this node's cluster, so its data
     served again. To rejoin, move everything but `databases` out of the data directory, and start \
     the node with the same flags";
 /// Why a node that awaits `wallaby init` does not serve.
-const AWAITS_INIT: &str = "this node has no data, and waits for its cluster. If the cluster \
-    is new, run `wallaby init`; if it was lost, run `wallaby init --recover`";
+const AWAITS_INIT: &str = "this node has no data, and joins its cluster by itself. For a new \
+    cluster, run `wallaby init`. Only if all nodes were lost, run `wallaby init --recover`";
 /// This message and the next match rqlite's.
 const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
     other clusters not supported";

@@ -117,7 +117,7 @@ impl<'a> Judge<'a> {
     /// Withdraws every promise, because this node may not know all members or all databases.
     pub(super) fn doubt(&mut self, database: &str) {
         let own = self.own;
-        let reason = || format!("node {own} is not up to date with its leader");
+        let reason = || format!("node {own} has no leader, or is not up to date with it");
         self.lower_all(database, Verdict::Unknown, reason);
         self.health.add_pending(Promise::Available, own);
     }
