@@ -584,7 +584,6 @@ fn databases(summary: &DatabasesSummary) -> String {
         ("creating", summary.creating),
         ("restoring", summary.restoring),
         ("moving", summary.moving),
-        ("with problems", summary.with_problems),
         ("deleted", summary.deleted),
     ] {
         if count > 0 {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::catalog::{CATALOG_NAME, Catalog, DEFAULT_NAME};
+use crate::catalog::Catalog;
 use crate::peers::nodes::NodeList;
 use crate::record::DatabaseState;
 use wallaby_api::databases::{DatabasesSummary, NodeSummary};
@@ -52,8 +52,8 @@ pub(crate) fn summarize(
         .flat_map(|finding| &finding.databases);
     let unknown = health.databases.iter();
     let unknown = unknown.filter(|(_, (verdict, _))| *verdict == Verdict::Unknown);
+    // The default database and the catalog count too: while they are in doubt, the others are.
     let names = reported.chain(unknown.map(|(name, _)| name));
-    let names = names.filter(|name| ![DEFAULT_NAME, CATALOG_NAME].contains(&name.as_str()));
     summary.with_problems = names.collect::<BTreeSet<_>>().len();
     summary
 }

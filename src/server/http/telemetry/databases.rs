@@ -17,7 +17,7 @@ pub(crate) fn register(registry: &mut Registry, summary: &DatabasesSummary, own_
         ("databases_creating", "Databases that are being created", summary.creating),
         ("databases_restoring", "Databases yet to be restored", summary.restoring),
         ("databases_moving", "Databases whose replicas are being moved", summary.moving),
-        ("databases_with_problems", "Named databases with a problem", summary.with_problems),
+        ("databases_with_problems", "Databases with a health problem", summary.with_problems),
         ("databases_replicas", "Replicas of named databases on this node", replicas),
         ("databases_open", "Replicas on this node that are awake", open),
         ("databases_leaders", "Named databases that this node leads", leaders),

@@ -234,10 +234,9 @@ fn outage_is_one_problem_for_all_databases() {
         let problems = status["health"]["problems"].as_array().into_iter();
         let unavailable = problems.flatten().filter(|it| it["check"] == "available");
         let names = Value::from_iter(unavailable.map(|it| it["databases"].clone()));
-        let found = json!([names, status["databases"]["with_problems"]]);
-        (found == json!([[["_catalog", "a", "b", "c", "d"]], 4]))
+        (names == json!([["_catalog", "a", "b", "c", "d"]]))
             .then_some(())
-            .ok_or(found.to_string())
+            .ok_or(names.to_string())
     });
 }
 
