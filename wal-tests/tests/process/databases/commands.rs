@@ -188,7 +188,7 @@ fn shell_keeps_its_database_and_status_leads_to_recovery() {
     cluster.wait("the problem", |_| {
         cli.attempt("status", 1, "Databases (1): acme")
     });
-    cli.expect("recover -lost node1 acme", 1, "are lost");
+    cli.expect("recover -lost node1 acme", 1, "cannot be recovered");
     let recover = "recover -lost node1 -yes -json acme";
     cluster.wait("the recovery", |_| {
         cli.attempt(recover, 0, r#"{"recovered":["acme"]}"#)
