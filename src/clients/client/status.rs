@@ -333,13 +333,13 @@ impl Status {
     /// Completes the sentence "Waiting for".
     fn waiting_for(&self, flags: &StatusFlags, target: Option<u64>) -> String {
         if self.leader().is_none() {
-            return "a leader. If this takes long, run the status without waiting to see why."
+            return "a leader. If none is elected, `wallaby status` without --wait says why."
                 .to_owned();
         }
         if self.outcome(flags).is_ok() {
             return match self.lagging(target) {
                 Some(member) => format!("{} to catch up", node_name("node", &member.id)),
-                None => "the other nodes that you have named to join".to_owned(),
+                None => "more nodes to join the cluster".to_owned(),
             };
         }
         let Some(health) = &self.health else {
@@ -441,7 +441,7 @@ impl Status {
         if self.check_promises().is_ok() && self.members.len() < hosts.min(3) {
             sections.push(format!(
                 "warning: The cluster works, but has only {} of the {hosts} nodes that you have \
-                 named. Start the others.",
+                 named. Start the others, or remove them from your list of hosts.",
                 self.members.len()
             ));
         } else if self.check_all().is_ok() {
