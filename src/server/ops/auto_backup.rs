@@ -141,20 +141,19 @@ impl Task {
         }
     }
 
-    /// Sets the time of a new leader's first backup. The interval counts from the stored backup,
-    /// because regular restarts could otherwise postpone every backup. The backup of another
-    /// cluster gets a whole interval, so that a short-lived copy leaves it alone.
-    fn schedule(&mut self, stored: Option<&StoredBackup>, decision: &Decision) {
+    /// Sets the time of a new leader's first backup, from the age of the one that it will replace.
+    /// Regular restarts could otherwise postpone every backup.
+    fn schedule(&mut self, prefix: &str, takes_over: bool) -> Result<(), wallaby_archive::Error> {
+        let _watchdog = self.watchdog();
         let interval = self.options.interval;
-        let pause = match (stored, decision) {
-            (None, _) => Duration::ZERO,
-            (Some(stored), Decision::Replace) => {
-                interval.saturating_sub(stored.modified.elapsed().unwrap_or_default())
-            }
-            (Some(_), Decision::TakeOver | Decision::Conflict(_)) => interval,
-        };
+        // A short-lived copy leaves the backup alone while its owner keeps to the schedule.
+        let age_max = interval.saturating_mul(if takes_over { 2 } else { 1 });
+        let stored = self.backup_store.head(prefix)?;
+        let age = stored.map_or(age_max, |it| it.modified.elapsed().unwrap_or_default());
+        let pause = age_max.saturating_sub(age).min(interval);
         self.due = self.due.max(Instant::now() + pause);
         self.is_scheduled = true;
+        Ok(())
     }
 
     /// Warns of named databases without any backup, unless `--archive off` accepts that.
@@ -195,9 +194,6 @@ impl Task {
             Some(Decision::Replace) if self.had_conflict => Decision::TakeOver,
             decision => decision.unwrap_or(Decision::Replace),
         };
-        if !self.is_scheduled {
-            self.schedule(stored.as_ref(), &decision);
-        }
         let (prefix, conflict) = match decision {
             // A paused leader finds its successor's backup before it learns of the election.
             Decision::Conflict(_) if !self.is_confirmed_leader() => return Ok(None),
@@ -212,8 +208,12 @@ impl Task {
             _ => (String::new(), None),
         };
         self.had_conflict |= conflict.is_some();
+        let takes_over = decision == Decision::TakeOver;
+        if !self.is_scheduled {
+            self.schedule(&prefix, takes_over)?;
+        }
         if uploads {
-            let counter = self.upload(&prefix, label, decision == Decision::TakeOver)?;
+            let counter = self.upload(&prefix, label, takes_over)?;
             self.database.counters().count(counter);
             self.had_conflict = conflict.is_some();
         }

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
@@ -163,6 +163,37 @@ fn restart_continues_the_schedule() {
         has_value(2).is_ok()
     });
     assert!(is_backed_up, "restarts have postponed every backup");
+}
+
+#[test]
+fn restart_makes_an_overdue_backup_whatever_the_path_holds() {
+    let scratch = scratch::on_disk();
+    let dir = scratch.path();
+    let config = json!({"version": 1, "type": "file", "interval": "24h", "no_compress": true,
+        "sub": {"dir": dir, "name": "db"}});
+    let restart_until_backup = |cluster: &mut ProcessCluster, prefix: &str, value: i64| {
+        restart(cluster, |_| {});
+        cluster.wait("the overdue backup", |_| {
+            let found = values(dir, prefix);
+            (found == [value]).then_some(()).ok_or(format!("{found:?}"))
+        });
+    };
+    let cluster = &mut start_with(dir, &config, false);
+    execute(cluster, "CREATE TABLE t AS SELECT 1 AS v");
+    restart_until_backup(cluster, "db", 1);
+
+    // The cluster no longer recognizes the file as its own, and has to take it over.
+    execute(cluster, "UPDATE t SET v = 2");
+    let two_days_ago = SystemTime::now() - Duration::from_secs(48 * 3600);
+    let backup = fs::File::open(dir.join("db")).unwrap();
+    backup.set_modified(two_days_ago).unwrap();
+    restart_until_backup(cluster, "db", 2);
+    assert_eq!(values(dir, "before-"), [1]);
+
+    restart(cluster, |data| fs::remove_dir_all(data).unwrap());
+    execute(cluster, "CREATE TABLE t AS SELECT 3 AS v");
+    restart_until_backup(cluster, "cluster-", 3);
+    assert_eq!(values(dir, "db"), [2]);
 }
 
 #[test]
