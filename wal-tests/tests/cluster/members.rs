@@ -83,6 +83,7 @@ fn rows(cluster: &InProcessCluster, row: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn write_during_leader_crash_reports_true_outcome() {
     simulated(|| {
         let mut cluster = InProcessCluster::start(3, 0, |_| {});

@@ -57,6 +57,7 @@ fn leader_hands_over_between_transactions_and_yields_to_a_move() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn unsteady_or_slow_node_gets_no_leadership() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});
@@ -77,6 +78,7 @@ fn unsteady_or_slow_node_gets_no_leadership() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn draining_node_gets_no_leadership() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});
@@ -101,6 +103,7 @@ fn draining_node_gets_no_leadership() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn queue_for_the_lock_does_not_keep_the_leader() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});
@@ -129,6 +132,7 @@ fn queue_for_the_lock_does_not_keep_the_leader() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn node_that_keeps_failing_waits_longer_each_time() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});
