@@ -10,7 +10,7 @@ use std::io::Write;
 pub(crate) fn run() -> std::io::Result<()> {
     let version = env!("CARGO_PKG_VERSION");
     let sqlite = wallaby_pages::library_version();
-    let commit = option_env!("WALLABY_COMMIT").unwrap_or("unknown");
+    let commit = env!("WALLABY_COMMIT");
     let protocol = wallaby_transport::VersionRange::SUPPORTED.newest().0;
     let log = wallaby_raft_log::log::VERSION;
     let delta = wallaby_wal::DELTA_VERSION;

@@ -42,6 +42,10 @@ impl HttpConnector for UreqConnector {
         let is_metadata_service = options
             .get_config_value(&object_store::ClientConfigKey::ConnectTimeout)
             == Some("1s".to_owned());
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+            .root_certs(self.0.clone())
+            .build();
         let config = Agent::config_builder()
             .http_status_as_error(false)
             .max_redirects(0)
@@ -53,7 +57,7 @@ impl HttpConnector for UreqConnector {
             // There is no overall timeout, because transferring an object can take hours.
             .timeout_per_read(Some(TIMEOUT))
             .timeout_per_write(Some(TIMEOUT))
-            .tls_config(TlsConfig::builder().root_certs(self.0.clone()).build())
+            .tls_config(tls)
             .build();
         Ok(HttpClient::new(Client {
             agent: config.into(),

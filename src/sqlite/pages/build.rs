@@ -1,39 +1,59 @@
-//! Fails the build if SQLite would lack a feature that Wallaby promises.
+//! Compiles the SQLite source of `libsqlite3-sys` with the features that Wallaby promises.
 //!
-//! `libsqlite3-sys` takes extra compile options only from the environment. `.cargo/config.toml`
-//! sets them, but Cargo ignores that file for `cargo install --git`, for builds started in another
-//! directory, and if the variable is already set.
+//! That crate takes extra compile options only from the environment, which a package cannot set for
+//! `cargo install --git`. Its own library is therefore built without optimization (see the profiles
+//! in `Cargo.toml`), and is never used: this one comes first on the linker's command line, and
+//! defines every symbol.
 
 use std::env;
+use std::path::Path;
 
-const FLAGS_VARIABLE: &str = "LIBSQLITE3_FLAGS";
-const SYSTEM_LIBRARY_VARIABLE: &str = "LIBSQLITE3_SYS_USE_PKG_CONFIG";
-const REQUIRED_FLAGS: [&str; 4] = [
-    "SQLITE_ENABLE_MATH_FUNCTIONS",
+/// The options of `libsqlite3-sys`, followed by ours.
+const OPTIONS: [&str; 22] = [
+    "HAVE_ISNAN",
+    "HAVE_LOCALTIME_R",
+    "HAVE_USLEEP",
+    "SQLITE_CORE",
+    "SQLITE_DEFAULT_FOREIGN_KEYS",
+    "SQLITE_ENABLE_API_ARMOR",
+    "SQLITE_ENABLE_COLUMN_METADATA",
+    "SQLITE_ENABLE_DBSTAT_VTAB",
+    "SQLITE_ENABLE_FTS3",
+    "SQLITE_ENABLE_FTS3_PARENTHESIS",
+    "SQLITE_ENABLE_FTS5",
+    "SQLITE_ENABLE_JSON1",
+    "SQLITE_ENABLE_LOAD_EXTENSION",
+    "SQLITE_ENABLE_RTREE",
+    "SQLITE_ENABLE_STAT4",
+    "SQLITE_SOUNDEX",
+    "SQLITE_THREADSAFE",
+    "SQLITE_USE_URI",
     "SQLITE_ENABLE_GEOPOLY",
-    "SQLITE_ENABLE_PREUPDATE_HOOK",
+    "SQLITE_ENABLE_MATH_FUNCTIONS",
     "SQLITE_ENABLE_PERCENTILE",
+    "SQLITE_ENABLE_PREUPDATE_HOOK",
 ];
 
 fn main() {
-    println!("cargo::rerun-if-env-changed={FLAGS_VARIABLE}");
-    println!("cargo::rerun-if-env-changed={SYSTEM_LIBRARY_VARIABLE}");
-    let flags = env::var(FLAGS_VARIABLE).unwrap_or_default();
-    let is_set = |required: &&str| {
-        let mut names = flags.split_whitespace();
-        names.any(|flag| flag.trim_start_matches("-D").trim_end_matches("=1") == *required)
+    println!("cargo::rerun-if-changed=build.rs");
+    let Some(include) = env::var_os("DEP_SQLITE3_INCLUDE") else {
+        println!(
+            "cargo::error=Wallaby requires its bundled SQLite. Unset \
+             LIBSQLITE3_SYS_USE_PKG_CONFIG and build again."
+        );
+        return;
     };
-    if !REQUIRED_FLAGS.iter().all(is_set) {
-        println!(
-            "cargo::error=SQLite would be built without required features. Add them to the \
-             environment and build again: export {FLAGS_VARIABLE}=\"${FLAGS_VARIABLE} {}\"",
-            REQUIRED_FLAGS.join(" ")
-        );
+    let mut build = cc::Build::new();
+    for option in OPTIONS {
+        build.define(option, "1");
     }
-    if env::var_os(SYSTEM_LIBRARY_VARIABLE).is_some_and(|value| value != "0") {
-        println!(
-            "cargo::error=Wallaby requires its bundled SQLite. Unset {SYSTEM_LIBRARY_VARIABLE} and \
-             build again."
-        );
+    // The demo loads a sample database, which is too slow without any optimization.
+    if env::var("OPT_LEVEL").is_ok_and(|level| level == "0") {
+        build.opt_level(1);
     }
+    build
+        .file(Path::new(&include).join("sqlite3.c"))
+        .warnings(false)
+        .link_lib_modifier("+whole-archive")
+        .compile("wallaby_sqlite3");
 }

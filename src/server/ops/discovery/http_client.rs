@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ureq::http::Request;
-use ureq::tls::{ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsConfigBuilder, parse_pem};
 
 use super::config::{Credentials, Tls};
 use super::error::{DiscoveryError, StoreError};
@@ -29,7 +29,7 @@ impl HttpClient {
     pub(super) fn new(tls: Option<&Tls>) -> Result<Self, DiscoveryError> {
         let tls = match tls {
             Some(tls) => tls_config(tls)?,
-            None => TlsConfig::builder().build(),
+            None => tls_builder().build(),
         };
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(REQUEST_TIMEOUT))
@@ -97,8 +97,13 @@ pub(super) fn percent_encode(text: &str) -> String {
     out
 }
 
+fn tls_builder() -> TlsConfigBuilder {
+    let provider = rustls::crypto::ring::default_provider();
+    TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into())
+}
+
 fn tls_config(tls: &Tls) -> Result<TlsConfig, DiscoveryError> {
-    let mut config = TlsConfig::builder().disable_verification(tls.insecure_skip_verify);
+    let mut config = tls_builder().disable_verification(tls.insecure_skip_verify);
     if let Some(file) = &tls.ca_file {
         let (certificates, _) = pem(file)?;
         config = config.root_certs(RootCerts::new_with_certs(&certificates));

@@ -96,7 +96,6 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
         .args(["--package", "wallaby"])
         // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
         .env("CARGO_PROFILE_DIST_STRIP", "none")
-        .env("WALLABY_COMMIT", commit())
         .env("RUSTFLAGS", remap_path_flags())
         .status();
     if !status.is_ok_and(|status| status.success()) {
@@ -118,26 +117,6 @@ fn remap_path_flags() -> String {
     let registries = registries.into_iter().flatten().filter_map(Result::ok);
     let shorter = registries.map(|it| format!("--remap-path-prefix={}/=", it.path().display()));
     shorter.collect::<Vec<_>>().join(" ")
-}
-
-/// The commit that `wallaby version` reports, marked as dirty if the working tree has changes.
-fn commit() -> String {
-    let described = Command::new("git")
-        .args([
-            "describe",
-            "--always",
-            "--dirty",
-            "--exclude",
-            "*",
-            "--abbrev=12",
-        ])
-        .current_dir(programs::root())
-        .output();
-    let text = described.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
-    // A source tarball has no git history.
-    text.ok()
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| "unknown".to_owned())
 }
 
 /// The supported architectures.
