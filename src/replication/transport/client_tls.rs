@@ -44,7 +44,7 @@ impl ClientTls {
     pub fn config(&self) -> Result<ClientConfig, ClientTlsError> {
         let [ca_name, certificate_name, key_name] = self.setting_names;
         let rejected = |error| ClientTlsError::Identity(certificate_name, key_name, error);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::tls::crypto_provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(rejected)?;

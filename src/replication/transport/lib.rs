@@ -78,6 +78,6 @@ pub use server::Handler;
 pub use sockets::{BoxFuture, Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
 pub use stream_header::{GroupId, PeerReplica, StreamHeader, StreamRejection};
-pub use tls::Security;
+pub use tls::{Security, crypto_provider};
 pub use verifiers::CommonNameClientVerifier;
 pub use version::{ProtocolVersion, VersionRange};

@@ -94,7 +94,7 @@ impl Loaded {
         let invalid_key_pair = |error: rustls::Error| TransportError::InvalidKeyPair {
             reason: error.to_string(),
         };
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::tls::crypto_provider();
         let server_verifier = self.server_verifier(options, &provider)?;
         let client_verifier = if options.verify_client {
             Some(self.client_verifier(options, Arc::clone(&provider))?)

@@ -42,8 +42,10 @@ impl HttpConnector for UreqConnector {
         let is_metadata_service = options
             .get_config_value(&object_store::ClientConfigKey::ConnectTimeout)
             == Some("1s".to_owned());
+        #[expect(deprecated, reason = "ring is the only cryptography provider")]
+        let provider = rustls::crypto::ring::default_provider();
         let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+            .unversioned_rustls_crypto_provider(provider.into())
             .root_certs(self.0.clone())
             .build();
         let config = Agent::config_builder()

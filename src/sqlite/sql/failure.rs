@@ -55,7 +55,7 @@ impl From<rusqlite::Error> for Failure {
         wallaby_pages::resume_callback_panic();
         match error {
             rusqlite::Error::SqliteFailure(error, Some(message)) => {
-                Self::new(error.extended_code, message)
+                Self::new(error.extended_code.get(), message)
             }
             other => Self::new(ffi::SQLITE_ERROR, other.to_string()),
         }

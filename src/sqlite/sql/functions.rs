@@ -16,7 +16,7 @@ use std::ffi::{CStr, CString};
 use std::sync::Arc;
 
 use rusqlite::limits::Limit;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
 
 use crate::failure::Failure;
@@ -192,7 +192,7 @@ impl Evaluator {
 fn patch_cost(arguments: [ValueRef<'_>; 2]) -> Option<u64> {
     let connection = Connection::open_in_memory().ok()?;
     let sql = "SELECT jsonb(ifnull(?, 0)), jsonb(ifnull(?, 0))";
-    let cost = connection.query_row(sql, arguments.map(ToSqlOutput::Borrowed), |row| {
+    let cost = connection.query_row(sql, arguments, |row| {
         Ok(cost::of_patch(
             row.get_ref(0)?.as_blob()?,
             row.get_ref(1)?.as_blob()?,

@@ -139,7 +139,7 @@ impl fmt::Debug for Tls {
 }
 
 fn server_config(options: &TlsOptions) -> Result<(Arc<ServerConfig>, Vec<Validity>), TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = wallaby_transport::crypto_provider();
     let chain = pem::certificates(&options.certificate)
         .map_err(TlsError::of_file("http-cert", &options.certificate))?;
     let key =

@@ -7,7 +7,9 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ureq::http::Request;
-use ureq::tls::{ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsConfigBuilder, parse_pem};
+use ureq::tls::{
+    ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsConfigBuilder, parse_pem,
+};
 
 use super::config::{Credentials, Tls};
 use super::error::{DiscoveryError, StoreError};
@@ -98,8 +100,7 @@ pub(super) fn percent_encode(text: &str) -> String {
 }
 
 fn tls_builder() -> TlsConfigBuilder {
-    let provider = rustls::crypto::ring::default_provider();
-    TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into())
+    TlsConfig::builder().unversioned_rustls_crypto_provider(wallaby_transport::crypto_provider())
 }
 
 fn tls_config(tls: &Tls) -> Result<TlsConfig, DiscoveryError> {

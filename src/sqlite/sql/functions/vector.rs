@@ -235,7 +235,8 @@ pub(crate) fn install(connection: &Connection) -> Result<(), Failure> {
         Ok(Vector::parse(call.get_raw(0))?.to_text())
     })?;
     for name in OTHER_TYPES {
-        let reject = move |_: &Context<'_>| Err::<Null, _>(VectorError::Unsupported(name).into());
+        let reject =
+            move |_: &mut Context<'_>| Err::<Null, _>(VectorError::Unsupported(name).into());
         connection.create_scalar_function(name, 1, PURE, reject)?;
     }
     for metric in [Metric::Cosine, Metric::Euclidean] {

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::ffi::{CStr, c_int};
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::vtab::{
     Context, Filters, IndexConstraintOp, IndexInfo, Module, VTab, VTabConfig, VTabConnection,
     VTabCursor,
@@ -28,7 +28,7 @@ pub(crate) struct TableFunction {
 
 impl TableFunction {
     pub(crate) fn install(self, connection: &Connection) -> Result<(), Failure> {
-        const MODULE: Module<'_, Table> = Module::eponymous_only_module();
+        const MODULE: Module<Table> = Module::eponymous_only_module();
         Ok(connection.create_module(self.name, &MODULE, Some(self))?)
     }
 }
@@ -41,18 +41,21 @@ struct Table {
     call: Call,
 }
 
+// SAFETY: only SQLite follows the pointers in `base`, on the thread that uses the connection.
+unsafe impl Send for Table {}
+
 // SAFETY: the type has C's layout, and begins with SQLite's part.
-unsafe impl<'table> VTab<'table> for Table {
+unsafe impl VTab for Table {
     type Aux = TableFunction;
-    type Cursor = Cursor<'table>;
+    type Cursor<'table> = Cursor<'table>;
 
     fn connect(
         database: &mut VTabConnection,
         function: Option<&TableFunction>,
-        _: &[u8],
-        _: &[u8],
-        _: &[u8],
-        _: &[&[u8]],
+        _: &str,
+        _: &str,
+        _: &str,
+        _: &[&str],
     ) -> rusqlite::Result<(Cow<'static, CStr>, Self)> {
         let function = function.expect("the module was created with its function");
         database.config(VTabConfig::Innocuous)?;
@@ -94,7 +97,7 @@ unsafe impl<'table> VTab<'table> for Table {
         Ok(true)
     }
 
-    fn open(&'table mut self) -> rusqlite::Result<Cursor<'table>> {
+    fn open(&self) -> rusqlite::Result<Cursor<'_>> {
         Ok(Cursor {
             base: ffi::sqlite3_vtab_cursor::default(),
             table: self,
@@ -119,7 +122,7 @@ unsafe impl VTabCursor for Cursor<'_> {
     fn filter(
         &mut self,
         given: c_int,
-        _: Option<&str>,
+        _: Option<&CStr>,
         values: &Filters<'_>,
     ) -> rusqlite::Result<()> {
         self.rows = contain_panic(|| {
@@ -142,15 +145,13 @@ unsafe impl VTabCursor for Cursor<'_> {
     }
 
     fn column(&self, context: &mut Context, column: c_int) -> rusqlite::Result<()> {
-        context.set_result(ToSqlOutput::Borrowed(
-            match self.value.as_ref().filter(|_| column == 0) {
-                None | Some(Value::Null) => ValueRef::Null,
-                Some(Value::Integer(integer)) => ValueRef::Integer(*integer),
-                Some(Value::Real(real)) => ValueRef::Real(*real),
-                Some(Value::Text(text)) => ValueRef::Text(text),
-                Some(Value::Blob(blob)) => ValueRef::Blob(blob),
-            },
-        ))
+        context.set_result(match self.value.as_ref().filter(|_| column == 0) {
+            None | Some(Value::Null) => ValueRef::Null,
+            Some(Value::Integer(integer)) => ValueRef::Integer(*integer),
+            Some(Value::Real(real)) => ValueRef::Real(*real),
+            Some(Value::Text(text)) => ValueRef::Text(text),
+            Some(Value::Blob(blob)) => ValueRef::Blob(blob),
+        })
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {

@@ -26,7 +26,7 @@ impl CountingBatch {
         let runs: Arc<[AtomicUsize; 4]> = Arc::default();
         let (counted, canceller) = (Arc::clone(&runs), cancel_tokens.clone());
         let define = |name, call: Box<dyn Fn(usize) -> i64 + Send>| {
-            let function = move |context: &rusqlite::functions::Context<'_>| {
+            let function = move |context: &mut rusqlite::functions::Context<'_>| {
                 Ok(call(context.get::<u32>(0)? as usize))
             };
             let flags = FunctionFlags::SQLITE_UTF8;

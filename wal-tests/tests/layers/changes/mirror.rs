@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rusqlite::backup::Backup;
 use rusqlite::config::DbConfig;
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Statement};
 use wallaby_sql::{Change, RowImage, TableLayout, Value};
 
@@ -166,13 +166,13 @@ impl Mirror {
         let rowid = image.rowid.map_or(Value::Null, Value::Integer);
         let values = std::iter::once(&rowid).chain(&image.values);
         for (number, value) in (1..=statement.parameter_count()).zip(values) {
-            let value = ToSqlOutput::Borrowed(match value {
+            let value = match value {
                 Value::Null => ValueRef::Null,
                 Value::Integer(value) => ValueRef::Integer(*value),
                 Value::Real(value) => ValueRef::Real(*value),
                 Value::Text(text) => ValueRef::Text(text),
                 Value::Blob(blob) => ValueRef::Blob(blob),
-            });
+            };
             statement.raw_bind_parameter(number, value).unwrap();
         }
         rows(&mut statement).unwrap_or_else(|error| panic!("{sql} with {image:?}: {error}"))

@@ -194,7 +194,7 @@ pub(super) fn install(connection: &Connection) -> Result<(), Failure> {
     function.install(connection)
 }
 
-fn check_vector(call: &Context<'_>) -> rusqlite::Result<Null> {
+fn check_vector(call: &mut Context<'_>) -> rusqlite::Result<Null> {
     let dimensions = call.len().checked_sub(1).and_then(|last| {
         call.get_raw(last)
             .as_str()
