@@ -275,6 +275,12 @@ impl Frames {
     /// Returns `SQLITE_FULL` if the transaction exceeds its size limit or the spool file cannot
     /// grow, which makes SQLite roll back.
     pub(super) fn write(&mut self, bytes: &[u8], offset: u64) -> Result<(), ResultCode> {
+        // SQLite writes a frame's page before its header, which then replaces these zeros.
+        let frame_start = frame_offset(self.frame_at(offset), self.page_size);
+        let is_page = offset == frame_start + FRAME_HEADER_BYTES as u64;
+        if is_page && (self.end == 0 || self.end == frame_start) {
+            self.write(&[0; FRAME_HEADER_BYTES], frame_start)?;
+        }
         if self.end == 0 {
             self.begin = offset;
             self.end = offset;
