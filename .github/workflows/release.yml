@@ -14,6 +14,17 @@ defaults:
     shell: bash
 
 jobs:
+  # The release program skips this check without cargo-deny or the database. This job cannot.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: cargo install --locked cargo-deny
+      - run: cargo deny --locked check advisories
+
   build:
     strategy:
       matrix:
@@ -62,7 +73,7 @@ jobs:
 
   # Nothing is published until both architectures have been built.
   publish:
-    needs: build
+    needs: [advisories, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:

@@ -3,6 +3,7 @@
 //! This is a separate package with minimal dependencies. As part of `bench`, it would cause the
 //! server and its libraries to be built twice, with different feature sets.
 
+pub mod advisories;
 pub mod concurrency;
 pub mod corpus;
 pub mod programs;

@@ -40,7 +40,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Builds all packages and returns their checksums.
+/// Builds all packages and returns their checksums, and the outcome of the advisory check.
 fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     let named = named.map(|name| Architecture::find(&name));
     let mut architectures = named.collect::<Result<Vec<_>, _>>()?;
@@ -51,6 +51,7 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     architectures
         .iter()
         .try_for_each(|it| it.check_emulator())?;
+    let advisories = check::advisories::check()?;
     let directory = programs::root().join("target/packages");
     files::create(&directory)?;
     // Remove packages from earlier runs.
@@ -75,7 +76,7 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     let sums = run(sum.args(packages).current_dir(&directory))?;
     files::write(&directory.join("SHA256SUMS"), &sums)?;
     files::remove(&directory.join("pages"))?;
-    Ok(sums)
+    Ok(format!("{}\n{advisories}", sums.trim_end()))
 }
 
 /// The directories of the documentation that the binary generates.

@@ -56,10 +56,15 @@ fn run(names: &[String]) -> Result<bool, BoxError> {
         (is_soak && shard.is_in_soak()) || names.iter().any(|name| shard.is_named(name))
     });
     let commit = is_soak.then(clean_commit).transpose()?;
+    // A finding ends the soak before its builds. A skip does not, so that it can run offline.
+    let advisories = is_soak.then(check::advisories::check).transpose()?;
     let runner = Runner::build(&shards)?;
     let started = Instant::now();
     let summary = runner.run_all(&shards, is_soak.then_some(started + SOAK_TIME_MAX))?;
     println!("\n{summary}");
+    if let Some(advisories) = advisories {
+        println!("{advisories}");
+    }
     if let Some(commit) = commit {
         // Tests also read files of the checkout.
         if clean_commit()? != commit {
