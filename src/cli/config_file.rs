@@ -3,6 +3,9 @@
 //! The file is TOML without tables. Each key is the name of a flag of the command, and its value is
 //! a string, a number, a boolean, or an array for a flag that takes a list. The keys, and which of
 //! them are paths, come from the definitions of the flags.
+//!
+//! The command line outranks the environment, and so does a file that it names. A file that the
+//! environment names ranks with the other variables, so it must not contradict them.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -42,6 +45,12 @@ enum Cause {
         command: String,
         other: &'static str,
     },
+    /// Has neither value, because they may be passwords.
+    #[error(
+        "{VARIABLE} names this file, but its {key:?} contradicts {variable}; unset one of the two \
+         variables, or pass --{key} to override both"
+    )]
+    Contradiction { key: String, variable: String },
     #[error("{0} must be a string, a whole number, true or false")]
     WrongType(String),
     #[error("{0} takes one value, not a list")]
@@ -73,9 +82,48 @@ pub(crate) fn expand(
         return Ok(());
     };
     let is_given = |flag: &Arg| flags.iter().any(|(name, _)| has_name(flag, name));
-    let read = read(&file, program, &commands, is_given)
-        .map_err(|cause| ConfigFileError { file, cause })?;
-    arguments.splice(end..end, read);
+    let read = read(&file, program, &commands, is_given).and_then(|settings| {
+        if named.is_none() {
+            check_variables(&settings, &commands, is_given)?;
+        }
+        Ok(settings)
+    });
+    let settings = read.map_err(|cause| ConfigFileError { file, cause })?;
+    arguments.splice(end..end, settings);
+    Ok(())
+}
+
+/// Fails if one of the file's `settings` would silently take the place of a variable.
+fn check_variables(
+    settings: &[OsString],
+    commands: &[&Command],
+    is_given: impl Fn(&Arg) -> bool,
+) -> Result<(), Cause> {
+    let values_of = |flag: &Arg| {
+        let settings = settings.iter().filter_map(split_flag);
+        let own = settings.filter(|(key, _)| has_name(flag, key));
+        Vec::from_iter(own.map(|(_, value)| value)).join(",")
+    };
+    let flags = commands.iter().flat_map(|command| command.get_arguments());
+    for flag in flags.filter(|flag| !is_given(flag)) {
+        let Some((name, variable)) = flag.get_long().zip(flag.get_env()) else {
+            continue;
+        };
+        let Some(wanted) = env::var_os(variable).filter(|value| !value.is_empty()) else {
+            continue;
+        };
+        let own = Some(values_of(flag)).filter(|values| wanted != values.as_str());
+        let rivals = OUTRANKED.iter().filter(|(loser, _)| *loser == name);
+        let rivals =
+            rivals.filter_map(|(_, key)| Some((*key, values_of(find_flag(commands, key)?))));
+        let mut winners = own.map(|values| (name, values)).into_iter().chain(rivals);
+        if let Some((key, _)) = winners.find(|(_, values)| !values.is_empty()) {
+            return Err(Cause::Contradiction {
+                key: key.to_owned(),
+                variable: variable.display().to_string(),
+            });
+        }
+    }
     Ok(())
 }
 
@@ -164,6 +212,12 @@ fn is_path(flag: &Arg, text: &str) -> bool {
 const FLAG: &str = "config";
 /// The environment variable that stands in for the flag.
 pub(crate) const VARIABLE: &str = "WALLABY_CONFIG";
+/// Pairs of a flag, and another flag that takes precedence over it.
+const OUTRANKED: [(&str, &str); 3] = [
+    ("user", "token"),
+    ("user", "user-file"),
+    ("token", "user-file"),
+];
 const KEYWORDS: [&str; 3] = ["", "off", "stdout"];
 
 #[cfg(test)]

@@ -215,6 +215,50 @@ fn directory_with_other_files_needs_serve_and_keeps_its_mode() {
 }
 
 #[test]
+fn variable_never_loses_silently_against_the_file_of_another() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let (host, file) = (
+        cluster.address(0),
+        cluster.data_dir(0).with_file_name("a.toml"),
+    );
+    let run = |settings: &str, (name, value): (&str, &str), flags: &[&str]| {
+        std::fs::write(&file, format!("host = ['{host}']\n{settings}")).unwrap();
+        let mut command = std::process::Command::new(process::binary());
+        command.env("WALLABY_CONFIG", &file).env(name, value);
+        command
+            .args(["shell", "SELECT 1"])
+            .args(flags)
+            .output()
+            .unwrap()
+    };
+    for (settings, variable) in [
+        ("", ("WALLABY_HOST", "secret:1")),
+        ("database = 'default'", ("WALLABY_DATABASE", "secret")),
+        ("user = 'a:secret'", ("WALLABY_USER", "b:secret")),
+        ("token = 'secret-1'", ("WALLABY_TOKEN", "secret-2")),
+        ("token = 'secret'", ("WALLABY_USER", "b:secret")),
+    ] {
+        let output = run(settings, variable, &[]);
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{variable:?}: {error}");
+        assert!(
+            error.contains(variable.0) && !error.contains("secret"),
+            "{error}"
+        );
+    }
+    // The variable agrees, adds a setting, or is outranked by the command line.
+    for (variable, flags) in [
+        (("WALLABY_HOST", host), &[][..]),
+        (("WALLABY_DATABASE", "default"), &[]),
+        (("WALLABY_HOST", ":"), &["--host", host]),
+        (("WALLABY_HOST", ":"), &["--config", file.to_str().unwrap()]),
+    ] {
+        let output = run("", variable, flags);
+        assert_eq!(output.stdout, b"1\n", "{output:?}");
+    }
+}
+
+#[test]
 fn file_as_data_directory_is_rejected() {
     let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
     std::fs::write(cluster.data_dir(0), b"in the way").unwrap();
