@@ -150,6 +150,7 @@ impl Client {
     pub fn permits(&self, permissions: &[Permission]) -> bool {
         match self.caller() {
             None if self.has_token() => permissions.is_empty(),
+            _ if self.is_barred_from(permissions) => false,
             caller => self.0.authorizer.permits(caller, permissions),
         }
     }
@@ -160,7 +161,16 @@ impl Client {
     pub fn permits_on(&self, name: &str, permissions: &[Permission]) -> bool {
         let store = self.0.authorizer.store();
         !self.has_token()
+            && !self.is_barred_from(permissions)
             && store.is_none_or(|store| store.permits_on(name, self.caller(), permissions))
+    }
+
+    /// Whether the login has failed, and `permissions` concern data. A user can imply a database
+    /// and options of its sessions, so its statements must not run as those of an anonymous client.
+    fn is_barred_from(&self, permissions: &[Permission]) -> bool {
+        use Permission::{Backup, Changes, ChangesAdmin, Execute, Load, Mount, Query};
+        let data = [Backup, Changes, ChangesAdmin, Execute, Load, Mount, Query];
+        self.0.error.is_some() && permissions.iter().any(|needed| data.contains(needed))
     }
 
     /// How long the statements of one request may run.

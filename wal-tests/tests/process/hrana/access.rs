@@ -36,7 +36,7 @@ fn bearer_token_is_username_and_password() {
 
 #[test]
 fn baton_belongs_to_its_authenticated_user() {
-    // Everybody may query, so a wrong password is not rejected before the baton is checked.
+    // Everybody may query, so an anonymous client is not rejected before the baton is checked.
     let everybody = json!({"username": "*", "perms": ["ready", "status", "backup", "query"]});
     let ann = json!({"username": "ann", "password": hashed("ann-secret"), "perms": ["execute"]});
     let file = UsersFile::new(&json!([everybody, ann, user("bob", &["all"])]));
@@ -46,10 +46,15 @@ fn baton_belongs_to_its_authenticated_user() {
     stream.execute(address, "PRAGMA secure_delete=ON").unwrap();
     stream.execute(address, "BEGIN").unwrap();
     stream.execute(address, "CREATE TABLE t(v)").unwrap();
-    for token in ["bob:bob-secret", "ann:wrong", ""] {
+    for token in ["bob:bob-secret", ""] {
         let result = stream.clone().with_token(token).execute(address, "COMMIT");
         assert_eq!(result.unwrap_err().code(), Some("OUTCOME_UNKNOWN"));
     }
+    let impostor = stream
+        .clone()
+        .with_token("ann:wrong")
+        .execute(address, "COMMIT");
+    assert_eq!(impostor.unwrap_err().code(), Some("UNAUTHORIZED"));
     let mut stream = stream.with_user("ann", "ann-secret");
     stream.execute(address, "COMMIT").unwrap();
     let mut anonymous = Stream::new().with_token("");

@@ -159,7 +159,7 @@ fn changes_of_one_batch_keep_their_users() {
 
 #[test]
 fn administration_and_failed_logins_are_logged() {
-    let (cluster, _file) = start(2);
+    let (mut cluster, _file) = start(2);
     let (follower, ann) = (cluster.address(1), as_user("ann"));
     let member = r#"{"id":"absent"}"#;
     let requests = [
@@ -199,14 +199,23 @@ fn administration_and_failed_logins_are_logged() {
         actions(&events(&cluster, 0, "load")),
         ["replace the database"]
     );
-    // Everybody may download backups here, so a wrong password must not sign with another's name.
+    // A wrong password must not sign with another's name.
     send(
         follower,
         "GET /db/backup?fmt=delete",
         &[&basic("ann", "hunter2")],
     );
-    send(follower, "POST /snapshot", &[&as_user("bob")]);
     cluster.wait_log(1, "denied request");
+    assert_eq!(events(&cluster, 1, "denied").pop().unwrap()["user"], "");
+    // Everybody may download backups here.
+    send(follower, "GET /db/backup?fmt=delete", &[]);
+    send(follower, "POST /snapshot", &[&as_user("bob")]);
+    cluster.wait("the second denial", |cluster| {
+        let denied = events(cluster, 1, "denied");
+        (denied.len() == 2)
+            .then_some(())
+            .ok_or(format!("{denied:?}"))
+    });
     for (message, user) in [
         ("failed login", "ann"),
         ("administrative", ""),

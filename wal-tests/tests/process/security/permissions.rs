@@ -292,7 +292,17 @@ fn wildcard_permissions_need_no_credentials() {
         replace(&mut cluster, name);
         let caller = format!("* with {name}");
         check(&address, &caller, &[], &[permission]);
-        check_bad_logins(&address, &[permission], unknown_user);
+        let data = [
+            "backup",
+            "changes",
+            "changes-admin",
+            "execute",
+            "load",
+            "mount",
+            "query",
+        ];
+        let kept = (!data.contains(&name)).then_some(permission);
+        check_bad_logins(&address, kept.as_slice(), unknown_user);
     }
     // A user has the permissions of `*` in addition to their own.
     replace(&mut cluster, "query");
