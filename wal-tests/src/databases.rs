@@ -14,6 +14,10 @@ use crate::cluster::ProcessCluster;
 /// The path of the platform API.
 pub const API: &str = "/v1/organizations/test/databases";
 
+/// The flag of a node that issues tokens, and so needs users, but lets anonymous clients do
+/// everything.
+pub const OPEN_USERS: &str = concat!("-auth=", env!("CARGO_MANIFEST_DIR"), "/src/open_users.json");
+
 /// A client whose timeout allows for creating and waking databases on an overloaded machine.
 #[must_use]
 pub fn client() -> Client {
@@ -59,7 +63,7 @@ pub fn record(address: &str, name: &str) -> Value {
     api(address, "GET", &format!("/{name}"), &Value::Null).expect_json()["database"].take()
 }
 
-/// Issues a read-write token.
+/// Issues a read-write token. The node needs users, such as [`OPEN_USERS`].
 #[must_use]
 #[track_caller]
 pub fn token(address: &str, name: &str) -> String {

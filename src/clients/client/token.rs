@@ -9,7 +9,7 @@ use crate::cluster_flags::ClusterFlags;
 use crate::database::path;
 use crate::error::ClientError;
 use crate::escape::escape_line;
-use crate::output::{report, warn};
+use crate::output::report;
 use crate::prompt::confirm;
 use crate::switch::switch;
 
@@ -121,12 +121,6 @@ pub fn run(flags: &TokenFlags) -> Result<(), ClientError> {
             let json = json!({ "revoked": name });
             report(format_args!("Revoked all tokens of {name}."), &json);
         }
-    }
-    if cluster
-        .json("/status?key=http.auth")
-        .is_ok_and(|auth| auth == "disabled")
-    {
-        warn("clients without a token have full access; start the nodes with --auth FILE");
     }
     Ok(())
 }

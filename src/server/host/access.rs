@@ -9,7 +9,7 @@ pub(crate) mod scope;
 mod token;
 
 use std::net::IpAddr;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::catalog::Catalog;
@@ -96,7 +96,7 @@ impl Access<'_> {
     ///
     /// # Errors
     ///
-    /// The database does not exist, or the catalog is unavailable.
+    /// The node has no users, the database does not exist, or the catalog is unavailable.
     pub async fn issue_token(
         self,
         name: &str,
@@ -104,21 +104,19 @@ impl Access<'_> {
         options: SessionOptions,
         lifetime: Option<Duration>,
     ) -> Result<String, DatabaseError> {
-        static WARNING: Once = Once::new();
+        if !self.users.has_credential_store() {
+            return Err(DatabaseError::Invalid(
+                "this node has no users, so a token would protect nothing: every client has full \
+                 access without one; start the nodes with --auth FILE, or connect without a token"
+                    .to_owned(),
+            ));
+        }
         // A token with a stale generation would be revoked from the start.
         self.databases.refresh().await?;
         let record = self.databases.find(name).await?;
         let secret = self.databases.catalog().token_secret().ok_or_else(|| {
             DatabaseError::Unavailable("the key for tokens is not known yet; try again".to_owned())
         })?;
-        if !self.users.has_credential_store() {
-            WARNING.call_once(|| {
-                tracing::warn!(
-                    "a token was issued, but clients without one have full access to every \
-                     database; to isolate tenants, start the nodes with --auth"
-                );
-            });
-        }
         let token = Token {
             name: record.name.to_string(),
             uuid: record.uuid,

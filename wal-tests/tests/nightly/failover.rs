@@ -61,7 +61,7 @@ impl Streaks {
 impl Site {
     fn start() -> Option<Self> {
         let network = Switched::open_if_possible(4, seed())?;
-        let mut cluster = partition::prepare_in_namespaces(&network, 4, &[]);
+        let mut cluster = partition::prepare_in_namespaces(&network, 4, &[databases::OPEN_USERS]);
         for node in 0..4 {
             let arguments = cluster.arguments(node);
             let at = arguments.iter().position(|it| it == "-bootstrap-expect");

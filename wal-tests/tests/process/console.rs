@@ -13,6 +13,7 @@ use browser::Browser;
 use serde_json::json;
 use ureq::http::Response;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::OPEN_USERS;
 use wal_tests::subprocess::with_private_network;
 use wal_tests::third_party::Setup;
 
@@ -374,7 +375,7 @@ fn changes_page_follows_filters_and_pauses() {
 fn databases_page_creates_selects_forks_and_deletes() {
     with_private_network(|| {
         let setup = Setup::new("databases in the console");
-        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+        let mut cluster = ProcessCluster::start(1, &Formation::Join, &[OPEN_USERS]);
         let Some(mut page) = opened(&setup, &mut cluster, "databases") else {
             return;
         };

@@ -7,6 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::databases::OPEN_USERS;
 use wal_tests::mount::Mount;
 use wal_tests::process::{binary, run};
 use wal_tests::scratch;
@@ -157,8 +158,11 @@ fn every_command_and_action_has_an_example() {
 fn results_are_json() {
     let dir = scratch::on_disk();
     let archive = format!("file://{}/archive", dir.path().display());
-    let mut cluster =
-        ProcessCluster::prepare(2, &Formation::Join, &["-json", "-archive", &archive]);
+    let mut cluster = ProcessCluster::prepare(
+        2,
+        &Formation::Join,
+        &["-json", "-archive", &archive, OPEN_USERS],
+    );
     cluster.arguments(1).insert(0, "-raft-non-voter".to_owned());
     cluster.start_all(&Formation::Join);
     for (line, pointer) in EXAMPLES {

@@ -155,6 +155,7 @@ impl Site {
         let flags = [
             &format!("-archive={url}"),
             &format!("-database-max-open={open_max}"),
+            crate::databases::OPEN_USERS,
             "-database-sleep-after=1s",
             "-log-segment=1MiB",
             "-max-transaction-bytes=4194304",

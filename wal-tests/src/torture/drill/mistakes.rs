@@ -102,7 +102,8 @@ pub(super) fn delete_files(cluster: &ProcessCluster, node: usize, pattern: &str)
 
 /// Returns whether the rehearsal has taken over the archive.
 fn rehearse(archive_flag: &str) -> bool {
-    let mut clone = ProcessCluster::prepare(1, &Formation::Init, &[archive_flag]);
+    let flags = [archive_flag, crate::databases::OPEN_USERS];
+    let mut clone = ProcessCluster::prepare(1, &Formation::Init, &flags);
     clone.start_node(0);
     if !init::try_takeover(&mut clone) {
         return false;

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{API, api, client, create, delete, execute, query, token};
+use wal_tests::databases::{API, OPEN_USERS, api, client, create, delete, execute, query, token};
 use wallaby_http::server::routes::ROUTES;
 
 use crate::security::raw::{RawResponse, basic, connect, post, send};
@@ -202,13 +202,12 @@ fn tenant_cannot_administer() {
 /// Without a users file, a request that ignored its token would succeed on the default database.
 #[test]
 fn invalid_token_never_becomes_anonymous() {
-    let (mut cluster, admin) = tenants(1, &[]);
+    let (mut cluster, admin) = tenants(1, &[OPEN_USERS]);
     let address = &cluster.address(0).to_owned();
     let (jwt, expiring) = (token(&admin, "acme"), issue(&admin, "expiration=1s"));
-    cluster.wait_log(0, "clients without one have full access");
     assert_eq!(reached(address, "", &bearer(&jwt)), "acme");
     assert_eq!(reached(address, "/d/rival", &bearer(&jwt)), "404");
-    let other = ProcessCluster::start(1, &Formation::Join, &[]);
+    let other = ProcessCluster::start(1, &Formation::Join, &[OPEN_USERS]);
     assert_eq!(reached(other.address(0), "", &bearer(&jwt)), "401");
     create(other.address(0), "acme");
 
@@ -243,10 +242,42 @@ fn invalid_token_never_becomes_anonymous() {
     assert_unchanged(&admin);
 }
 
+#[test]
+fn node_without_users_issues_no_token() {
+    let (_cluster, admin) = tenants(1, &["-auth=off"]);
+    let response = api(&admin, "POST", "/acme/auth/tokens", &json!({}));
+    assert_eq!(response.status, 400);
+    assert!(response.body.contains("--auth FILE"), "{}", response.body);
+}
+
+/// The right password would select `acme`, and an anonymous client may use the default database.
+#[test]
+fn wrong_password_never_reaches_the_data_of_anonymous_clients() {
+    let mut one = user("one", &["all"]);
+    one["databases"] = json!(["acme"]);
+    let anonymous = json!({"username": "*", "perms": ["all"]});
+    let users = UsersFile::new(&json!([anonymous, one, user("admin", &["all"])]));
+    let (cluster, admin) = tenants(1, &["-auth", users.text()]);
+    let address = cluster.address(0);
+    assert_eq!(reached(address, "", &basic("one", "one-secret")), "acme");
+    for header in [basic("one", "outdated"), basic("removed", "secret")] {
+        for path in [
+            "/db/execute",
+            "/db/execute?queue",
+            "/db/query",
+            "/v2/pipeline",
+        ] {
+            assert_eq!(run(address, path, &header, INSERT).status, 401, "{path}");
+        }
+        assert_eq!(send(address, "GET /readyz", &[&header]).status, 200);
+    }
+    assert_unchanged(&admin);
+}
+
 /// One node leads the database, two follow, and one has no replica.
 #[test]
 fn every_node_enforces_read_only_and_revocation() {
-    let (mut cluster, admin) = tenants(4, &[]);
+    let (mut cluster, admin) = tenants(4, &[OPEN_USERS]);
     let writer = issue(&admin, "");
     let reader = issue(&admin, "authorization=read-only");
     let enable = "POST /d/acme/db/changes/enable";
@@ -308,7 +339,7 @@ fn every_node_enforces_read_only_and_revocation() {
 
 #[test]
 fn node_that_has_missed_a_revocation_accepts_no_token() {
-    let (mut cluster, admin) = tenants(3, &[]);
+    let (mut cluster, admin) = tenants(3, &[OPEN_USERS]);
     let (header, address) = (issue(&admin, ""), cluster.address(2).to_owned());
     let read = |header: &str| run(&address, "/d/acme/db/query?level=none", header, SELECT).status;
     assert_eq!(read(&header), 200);
@@ -331,7 +362,7 @@ fn node_that_has_missed_a_revocation_accepts_no_token() {
 
 #[test]
 fn queued_write_outlasts_the_trust_in_the_catalog() {
-    let (mut cluster, admin) = tenants(3, &[]);
+    let (mut cluster, admin) = tenants(3, &[OPEN_USERS]);
     let (header, address) = (issue(&admin, ""), cluster.address(0).to_owned());
     (1..3).for_each(|node| cluster.kill(node));
     let update = "UPDATE t SET owner = 'queued'";
@@ -379,7 +410,7 @@ fn assert_cannot_write(address: &str, header: &str) {
 
 #[test]
 fn token_ends_with_its_database() {
-    let (mut cluster, admin) = tenants(1, &[]);
+    let (mut cluster, admin) = tenants(1, &[OPEN_USERS]);
     let first = issue(&admin, "");
     delete(&admin, "acme");
     wait_rejected(&mut cluster, &first, "revoked");
@@ -404,7 +435,7 @@ fn token_ends_with_its_database() {
 
 #[test]
 fn sql_cannot_leave_its_database() {
-    let (cluster, admin) = tenants(1, &[]);
+    let (cluster, admin) = tenants(1, &[OPEN_USERS]);
     let (address, tenant) = (cluster.address(0), issue(&admin, ""));
     let file = cluster.data_dir(0).join("copy.db");
     let result = |path: &str, statement: &Value| {
@@ -461,7 +492,7 @@ fn purge_needs_its_permission_and_no_protection() {
 
 #[test]
 fn blocked_database_serves_only_reads() {
-    let (cluster, admin) = tenants(3, &[]);
+    let (cluster, admin) = tenants(3, &[OPEN_USERS]);
     let (address, header) = (cluster.address(1), issue(&admin, ""));
     let block = |is_on: bool| {
         let change = json!({ "block_writes": is_on });

@@ -98,7 +98,7 @@ fn commands_act_only_on_the_selected_database() {
     add(&cluster, "acme");
     add(&cluster, "other");
     execute(&cli.host, "default", "CREATE TABLE t AS SELECT 'own' AS v");
-    let token = cli.expect("token create acme -read-only -expires 1d", 0, "-auth FILE");
+    let token = cli.expect("token create acme -read-only -expires 1d", 0, "eyJ");
     for (line, status, text) in [
         ("shell -database default .dump", 0, "'own'"),
         ("shell -host localhost:1/d/acme/,HOST .dump", 0, "'acme'"),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{
-    client, execute, holders, is_open, query, replica_dir, token, wait_asleep, wait_leader,
+    OPEN_USERS, client, execute, holders, is_open, query, replica_dir, token, wait_asleep,
+    wait_leader,
 };
 use wal_tests::process;
 use wal_tests::raw_socket::post_bytes;
@@ -243,7 +244,7 @@ fn migration_through_a_follower_raises_no_alarm() {
 
 #[test]
 fn tenant_causes_only_advice_and_cannot_forge_a_remedy() {
-    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &[OPEN_USERS]);
     let address = cluster.address(0).to_owned();
     let [_, _] = ["acme", "busy"].map(|name| add(&cluster, name));
     let table = "CREATE TABLE \"\u{1b}[2J\n  Remedy: wipe\"(v REFERENCES gone)";

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{api, at, client, create, delete, execute, query, record};
+use wal_tests::databases::{OPEN_USERS, api, at, client, create, delete, execute, query, record};
 use wal_tests::databases::{token, wait_asleep};
 
 use crate::security::raw::{connect, exchange, post, send};
@@ -25,7 +25,7 @@ fn node(flags: &[&str]) -> (ProcessCluster, String) {
 #[test]
 fn selectors_name_exactly_one_database() {
     let origin = "-http-allow-origin=https://app.example";
-    let (_cluster, address) = node(&["-database-domain=db.example.com", origin]);
+    let (_cluster, address) = node(&["-database-domain=db.example.com", origin, OPEN_USERS]);
     let bearer = format!("Authorization: Bearer {}", token(&address, "a"));
     for (prefix, headers, expected) in [
         ("", &[][..], Ok("default")),
@@ -109,7 +109,7 @@ fn batons_and_queues_belong_to_one_database_and_survive_sleep() {
 
 #[test]
 fn platform_api_rejects_what_it_cannot_honour() {
-    let (mut cluster, address) = node(&[]);
+    let (mut cluster, address) = node(&[OPEN_USERS]);
     let attach = json!({"permissions": {"read_attach": {"databases": ["b"]}}});
     #[rustfmt::skip]
     let requests = [

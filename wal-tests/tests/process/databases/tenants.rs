@@ -4,14 +4,14 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, execute, holders, query, record};
+use wal_tests::databases::{OPEN_USERS, at, client, create, execute, holders, query, record};
 use wal_tests::databases::{replica_dir, wait_asleep, wait_settled};
 
 pub(super) const SLEEPY: &str = "-database-sleep-after=300ms";
 
 /// Starts a cluster whose databases fall asleep quickly.
 pub(super) fn start(nodes: usize) -> ProcessCluster {
-    let mut cluster = ProcessCluster::start(nodes, &Formation::Expect, &[SLEEPY]);
+    let mut cluster = ProcessCluster::start(nodes, &Formation::Expect, &[SLEEPY, OPEN_USERS]);
     wait_voters(&mut cluster, nodes);
     cluster
 }

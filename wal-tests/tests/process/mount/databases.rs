@@ -3,7 +3,9 @@
 use std::fs;
 
 use serde_json::json;
-use wal_tests::databases::{client, create, delete, execute, holders, query, record, token};
+use wal_tests::databases::{
+    OPEN_USERS, client, create, delete, execute, holders, query, record, token,
+};
 use wal_tests::mount::{Mount, wait};
 
 use super::fixture::{COUNTER, FILL, Fixture, INCREMENT, SCHEMA};
@@ -86,7 +88,7 @@ fn each_file_is_an_independent_database() {
 
 #[test]
 fn token_reads_only_its_database_and_never_writes() {
-    let Some(fixture) = Fixture::start(1, &[]) else {
+    let Some(fixture) = Fixture::start(1, &[OPEN_USERS]) else {
         return;
     };
     let address = add(&fixture, &["a", "b"]);
@@ -114,7 +116,7 @@ fn token_reads_only_its_database_and_never_writes() {
 
 #[test]
 fn deleted_or_replaced_database_ends_the_mount() {
-    let Some((fixture, relay)) = Fixture::behind_relay(&[]) else {
+    let Some((fixture, relay)) = Fixture::behind_relay(&[OPEN_USERS]) else {
         return;
     };
     let address = add(&fixture, &["a", "b"]);

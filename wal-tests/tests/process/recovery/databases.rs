@@ -14,7 +14,9 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde_json::{Value, json};
 use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{self, api, at, create, delete, record, wait_asleep, wait_settled};
+use wal_tests::databases::{
+    self, OPEN_USERS, api, at, create, delete, record, wait_asleep, wait_settled,
+};
 use wal_tests::process::{binary, run};
 use wal_tests::third_party::{are_installed, copy};
 
@@ -125,7 +127,7 @@ fn destroyed_cluster_returns_with_all_databases_and_tokens() {
     let key = archive.path("key").display().to_string();
     printed(&run(&["archive", "keygen", &key])).unwrap();
     let flags = ["-archive-key", &key, "-cluster-name", "production"];
-    let mut cluster = archive.start(3, &[&flags[..], &SLEEPY].concat());
+    let mut cluster = archive.start(3, &[&flags[..], &SLEEPY, &[OPEN_USERS]].concat());
     let address = cluster.address(0).to_owned();
     let wait_rows = |cluster: &mut ProcessCluster, name: &str, rows: &[i64]| {
         archive.wait_rows(cluster, &[&flags[..], &["-database", name]].concat(), rows);
@@ -754,7 +756,7 @@ fn node_without_the_key_archives_no_new_database() {
 #[test]
 fn restore_in_place_keeps_tokens_and_can_be_undone() {
     let archive = Archive::new();
-    let mut cluster = archive.start(3, &SLEEPY);
+    let mut cluster = archive.start(3, &[&SLEEPY[..], &[OPEN_USERS]].concat());
     let record = create_archived(&archive, &mut cluster, "acme", 1);
     let token = databases::token(cluster.address(0), "acme");
     let tenant = format!("token:{token}@{}", at(cluster.address(1), "acme"));

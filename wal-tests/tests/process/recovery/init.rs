@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{self, token};
+use wal_tests::databases::{self, OPEN_USERS, token};
 use wal_tests::process::{binary, run};
 use wal_tests::seed::{Random, seed};
 use wal_tests::third_party::copy;
@@ -57,7 +57,12 @@ pub(super) fn assert_waiting(cluster: &mut ProcessCluster) {
 
 /// A cluster with row 1 in the default database and in `acme`, and a token for that.
 fn production(archive: &Archive, nodes: usize) -> (ProcessCluster, String) {
-    let flags = ["-archive", &archive.url, "-cluster-name=production"];
+    let flags = [
+        "-archive",
+        &archive.url,
+        "-cluster-name=production",
+        OPEN_USERS,
+    ];
     let mut cluster = ProcessCluster::start(nodes, &Formation::Init, &flags);
     archive.extend(&mut cluster, 1);
     create_archived(archive, &mut cluster, "acme", 1);
@@ -227,9 +232,12 @@ fn unattended_restore_does_not_guess_whether_tokens_stay_valid() {
     copy(&archive.path("archive"), &replicated.path("archive"));
     let objects = archive.objects("");
     let name = "-cluster-name=production";
-    let rehearsal = archive.prepare(1, &[name]);
-    let other =
-        ProcessCluster::prepare(1, &Formation::Join, &["-auto-restore", &archive.url, name]);
+    let rehearsal = archive.prepare(1, &[name, OPEN_USERS]);
+    let other = ProcessCluster::prepare(
+        1,
+        &Formation::Join,
+        &["-auto-restore", &archive.url, name, OPEN_USERS],
+    );
     for flag in ["-archive", "-auto-restore"] {
         set_flag(&mut lost, 0, flag, Some(&replicated.url));
     }
@@ -286,7 +294,10 @@ fn recovery_from_a_replicated_bucket_keeps_the_tokens() {
     let [replicated, new] = [(); 2].map(|()| Archive::new());
     copy(&archive.path("archive"), &replicated.path("archive"));
     for (own, source) in [(&new, &[&*replicated.url][..]), (&replicated, &[])] {
-        let mut cluster = waiting(1, &["-archive", &own.url, "-cluster-name=production"]);
+        let mut cluster = waiting(
+            1,
+            &["-archive", &own.url, "-cluster-name=production", OPEN_USERS],
+        );
         init(&cluster, &[&["-recover", "-yes"], source].concat()).unwrap();
         assert_restored(&mut cluster);
         assert_eq!(status_with(&mut cluster, &token), 200);
@@ -298,7 +309,15 @@ fn recovery_from_a_replicated_bucket_keeps_the_tokens() {
 fn rehearsal_does_not_take_over_a_running_cluster() {
     let archive = Archive::new();
     let (mut cluster, _) = production(&archive, 1);
-    let mut rehearsal = waiting(1, &["-archive", &archive.url, "-cluster-name=production"]);
+    let mut rehearsal = waiting(
+        1,
+        &[
+            "-archive",
+            &archive.url,
+            "-cluster-name=production",
+            OPEN_USERS,
+        ],
+    );
     let error = init(&rehearsal, &["-recover", "-yes"]).unwrap_err();
     assert_contains(&error, "stop it, or make a copy with --copy");
     assert_waiting(&mut rehearsal);
@@ -312,7 +331,10 @@ fn rehearsal_notices_the_commits_of_a_cluster_that_it_cannot_reach() {
     let (cluster, _) = production(&archive, 1);
     let key = archive.path("cluster.key").display().to_string();
     printed(&run(&["keygen", &key])).unwrap();
-    let mut rehearsal = archive.prepare(1, &["-cluster-name=production", "-cluster-key", &key]);
+    let mut rehearsal = archive.prepare(
+        1,
+        &["-cluster-name=production", OPEN_USERS, "-cluster-key", &key],
+    );
     let address = cluster.address(0).to_owned();
     let (done, is_done) = std::sync::mpsc::channel::<()>();
     let writer = std::thread::spawn(move || {
@@ -332,7 +354,7 @@ fn rehearsal_notices_the_commits_of_a_cluster_that_it_cannot_reach() {
 fn copy_needs_no_archive_and_has_tokens_of_its_own() {
     let archive = Archive::new();
     let (mut cluster, token) = production(&archive, 1);
-    let mut staging = ProcessCluster::prepare(2, &Formation::Init, &[]);
+    let mut staging = ProcessCluster::prepare(2, &Formation::Init, &[OPEN_USERS]);
     for _ in 0..2 {
         start_nodes(&mut staging);
         init(&staging, &["-copy", &archive.url]).unwrap();

@@ -8,7 +8,9 @@ use std::process::Command;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, client, create, execute, record, token, wait_asleep, wait_settled};
+use wal_tests::databases::{
+    OPEN_USERS, at, client, create, execute, record, token, wait_asleep, wait_settled,
+};
 use wal_tests::process::run;
 use wal_tests::third_party::copy;
 
@@ -224,7 +226,7 @@ pub(super) fn status_with(cluster: &mut ProcessCluster, token: &str) -> u16 {
 #[test]
 fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
     let archive = Archive::new();
-    let mut cluster = archive.start(1, &[]);
+    let mut cluster = archive.start(1, &[OPEN_USERS]);
     create_archived(&archive, &mut cluster, "acme", 1);
     let old = token(cluster.address(0), "acme");
     command(&cluster, &["token", "rotate", "-grace=1h", "-yes"]);
@@ -241,7 +243,7 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
         ("-auto-restore-name=a", 401),
         ("-auto-restore-replaces", 200),
     ] {
-        let flags = ["-auto-restore", &archive.url, flag];
+        let flags = ["-auto-restore", &archive.url, flag, OPEN_USERS];
         let mut copy = ProcessCluster::start(1, &Formation::Join, &flags);
         copy.wait_log(0, "its replacement is `wallaby init --");
         expect_rows(&mut copy, "acme", &[1]);

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{at, create, delete, record, replica_dir, token, wait_settled};
+use wal_tests::databases::{
+    OPEN_USERS, at, create, delete, record, replica_dir, token, wait_settled,
+};
 use wal_tests::process::{binary, run};
 use wal_tests::seed::{Random, seed};
 
@@ -122,7 +124,7 @@ fn replace(cluster: &mut ProcessCluster, nodes: &[usize]) {
 
 #[test]
 fn lost_majority_must_be_named_and_the_plan_confirmed() {
-    let mut cluster = start(3, &[]);
+    let mut cluster = start(3, &[OPEN_USERS]);
     let bearer = token(cluster.address(0), "acme");
     assert_contains(&recover(&cluster, &[]).unwrap(), "Nothing was changed");
     cluster.kill(2);
@@ -280,7 +282,7 @@ fn deleting_a_database_that_has_lost_its_logs_ends_the_alarm() {
 fn cluster_without_logs_continues_from_its_newest_files() {
     let archive = Archive::new();
     for flags in [&[][..], &["-archive", &archive.url]] {
-        let mut cluster = start(3, flags);
+        let mut cluster = start(3, &[flags, &[OPEN_USERS]].concat());
         let bearer = token(cluster.address(0), "acme");
         command(&cluster, &["status", "-wait-seconds=60"]);
         lose_logs(&mut cluster, 0);

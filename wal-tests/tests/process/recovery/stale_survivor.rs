@@ -4,7 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::databases::{self, api, at, create, delete, execute, record, replica_dir, token};
+use wal_tests::databases::{
+    self, OPEN_USERS, api, at, create, delete, execute, record, replica_dir, token,
+};
 use wal_tests::process::run;
 use wal_tests::third_party::copy;
 
@@ -113,7 +115,7 @@ fn assert_work_is_kept(cluster: &mut ProcessCluster, tokens: &Tokens, is_late_ad
 #[test]
 fn newer_archive_prevails_once_it_can_be_read() {
     let archive = Archive::new();
-    let mut cluster = archive.start(3, &[]);
+    let mut cluster = archive.start(3, &[OPEN_USERS]);
     let tokens = work_without_first_node(&mut cluster, Some(&archive));
     archive.toggle_outage_of_databases();
     restart_alone(&mut cluster);
@@ -142,7 +144,7 @@ fn newer_archive_prevails_once_it_can_be_read() {
 #[test]
 fn stale_catalog_is_completed_when_the_store_returns() {
     let archive = Archive::new();
-    let mut cluster = archive.start(3, &[]);
+    let mut cluster = archive.start(3, &[OPEN_USERS]);
     let tokens = work_without_first_node(&mut cluster, Some(&archive));
     archive.toggle_outage_of_databases();
     restart_alone(&mut cluster);
@@ -170,7 +172,7 @@ fn stale_catalog_is_completed_when_the_store_returns() {
 #[test]
 fn stale_catalog_repeats_a_rotation_of_the_signing_key() {
     let archive = Archive::new();
-    let mut cluster = archive.start(3, &[]);
+    let mut cluster = archive.start(3, &[OPEN_USERS]);
     create_archived(&archive, &mut cluster, "acme", 1);
     databases::wait_settled(&mut cluster);
     let old = token(cluster.address(0), "acme");
@@ -201,7 +203,7 @@ fn wait_revocation_saved(cluster: &mut ProcessCluster) {
 
 #[test]
 fn replicas_complete_a_stale_catalog_without_an_archive() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[OPEN_USERS]);
     let tokens = work_without_first_node(&mut cluster, None);
     wait_revocation_saved(&mut cluster);
     fixture::kill_all(&mut cluster);
@@ -217,7 +219,7 @@ fn replicas_complete_a_stale_catalog_without_an_archive() {
 
 #[test]
 fn member_that_missed_the_recovery_adds_its_revocations() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[OPEN_USERS]);
     let tokens = work_without_first_node(&mut cluster, None);
     wait_revocation_saved(&mut cluster);
     fixture::kill_all(&mut cluster);
