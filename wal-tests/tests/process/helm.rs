@@ -20,6 +20,7 @@ use wallaby_runtime::auth::Permission;
 
 use pods::{NAMESPACE, Pods};
 
+const GENERATED_USERS: &str = "wallaby-generated-users";
 const VOTERS: &str = "wallaby";
 const REPLICAS: &str = "wallaby-read";
 
@@ -96,6 +97,12 @@ fn secret(name: &str, entries: &[(&str, &str)]) -> Value {
     secret
 }
 
+/// The generated password in the Secret with the users.
+fn admin_password(secret: &Value) -> Option<String> {
+    let encoded = secret["data"]["admin-password"].as_str()?;
+    Some(String::from_utf8(STANDARD.decode(encoded).unwrap()).unwrap())
+}
+
 /// Creates a key file with a `wallaby` command, and returns its content.
 fn keygen(file: &Path, words: &[&str]) -> String {
     let output = process::run(&[words, &[file.to_str().unwrap()]].concat());
@@ -158,13 +165,17 @@ fn default_values_form_a_cluster() {
     // A pod without data must not delay the correction of a value.
     assert!(pods.pre_stop(0));
     install(&setup, &values, &mut pods);
-    execute(&pods, 0, "CREATE TABLE t(v)", &[]);
+    let denied = pods.request((VOTERS, 0), "/db/query?q=SELECT+1", &[]);
+    assert!(denied.unwrap_err().contains("401"));
+    let password = admin_password(pods.object("Secret", GENERATED_USERS)).unwrap();
+    let admin = ["-u", &format!("admin:{password}")];
+    execute(&pods, 0, "CREATE TABLE t(v)", &admin);
     for pod in [2, 1, 0] {
         pods.wait("the hook", |pods| {
             pods.pre_stop(pod).then_some(()).ok_or_else(String::new)
         });
         pods.stop(pod);
-        execute(&pods, (pod + 1) % 3, "INSERT INTO t VALUES(1)", &[]);
+        execute(&pods, (pod + 1) % 3, "INSERT INTO t VALUES(1)", &admin);
         pods.start_all();
     }
     // The first pod must rejoin, and not bootstrap a cluster of its own.
@@ -172,7 +183,7 @@ fn default_values_form_a_cluster() {
     pods.start(0);
     let repeated = pods.kubectl(&noted(&setup, &values, "Start")).unwrap();
     assert!(repeated.contains("already exists"), "{repeated}");
-    assert_rows(&mut pods, VOTERS, 3, &[]);
+    assert_rows(&mut pods, VOTERS, 3, &admin);
 
     pods.stop(1);
     assert!(!pods.pre_stop(2));
@@ -270,6 +281,7 @@ fn release_without_an_archive_copies_an_encrypted_one() {
         objects
     };
     let production = json!({
+        "auth": {"open": true},
         "voters": {"count": 1},
         "archive": {"claimName": "backups", "keySecretName": "age"},
     });
@@ -282,6 +294,7 @@ fn release_without_an_archive_copies_an_encrypted_one() {
     pods.destroy(0);
 
     let staging = json!({
+        "auth": {"open": true},
         "clusterName": "staging",
         "voters": {"count": 1},
         "archive": {"keySecretName": "age"},
@@ -366,6 +379,8 @@ fn invalid_values_are_rejected_by_name() {
         (json!({"nodeTLS": {"secretName": "a", "clusterKeySecretName": "b"}}), "are alternatives"),
         (json!({"nodeTLS": {"commonName": "peer"}}), "also set nodeTLS.secretName"),
         (json!({"auth": {"secretName": "s", "users": [user("a")]}}), "are alternatives"),
+        (json!({"auth": {"open": true, "users": [user("a")]}}), "are alternatives"),
+        (json!({"serviceMonitor": {"enabled": true}}), "basicAuth"),
         (users(json!([user("a"), user("a")])), "\"a\" is listed twice"),
         (users(json!([user("wallaby-node")])), "is reserved"),
         (users(json!([{"username": "a", "perms": []}])), "\"a\" has no password"),
@@ -399,7 +414,7 @@ fn values_in_the_guide_render() {
         manifests.contains("--cluster-name=shop/wallaby"),
         "{manifests}"
     );
-    for heading in ["Start", "Recover"] {
+    for heading in ["Log in", "Start", "Recover"] {
         let command = noted(&setup, &json!({"archive": values["archive"]}), heading);
         assert!(
             guide().contains(&format!("{}\n", command.trim())),
@@ -420,6 +435,7 @@ fn placement_and_monitoring_values_select_the_right_objects() {
             "affinity": {"podAntiAffinity": {REQUIRED: [own]}},
         },
         "readReplicas": {"count": 1},
+        "auth": {"open": true},
         "priorityClassName": "high",
         "podLabels": {"team": "shop"},
         "httpTLS": {"secretName": "https"},
@@ -461,7 +477,13 @@ fn placement_and_monitoring_values_select_the_right_objects() {
 #[ignore = "third party: cargo test-all --ci"]
 fn release_scales_down_and_up_without_init() {
     let Some(setup) = setup() else { return };
-    let Some(mut pods) = Pods::create(render(&setup, &json!({}))) else {
+    let voters = |count: u8| {
+        render(
+            &setup,
+            &json!({"auth": {"open": true}, "voters": {"count": count}}),
+        )
+    };
+    let Some(mut pods) = Pods::create(voters(3)) else {
         return;
     };
     install(&setup, &json!({}), &mut pods);
@@ -483,12 +505,12 @@ fn release_scales_down_and_up_without_init() {
     }
     // The upgrade deletes two pods, and restarts the first with new flags.
     (0..3).for_each(|pod| pods.stop(pod));
-    pods.upgrade(render(&setup, &json!({"voters": {"count": 1}})));
+    pods.upgrade(voters(1));
     pods.start_all();
     execute(&pods, 0, "INSERT INTO t VALUES(2)", &[]);
     // Two new pods are a majority of their list, but must wait for the one that has the data.
     pods.stop(0);
-    pods.upgrade(render(&setup, &json!({})));
+    pods.upgrade(voters(3));
     for pod in [1, 2] {
         pods.destroy(pod);
         pods.start(pod);

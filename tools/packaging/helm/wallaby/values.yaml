@@ -68,12 +68,14 @@ nodeTLS:
   # Instead of certificates: a Secret with cluster.key, from `wallaby keygen`.
   clusterKeySecretName: ""
 
-# Without users, every client that can reach the Service has full access.
+# If none of these is set, the first installation generates a password for the user admin.
 auth:
   # Entries of the users file: {username: app, password: $argon2id$..., perms: [query, execute]}.
   users: []
   # Instead of `users`: a Secret with users.json and join-password.
   secretName: ""
+  # Instead of any users: every client that can reach the Service has full access.
+  open: false
 
 # Continuous backup. Without `url` or `claimName`, the Secrets only serve `wallaby init --copy`.
 archive:

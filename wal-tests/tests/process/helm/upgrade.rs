@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use wal_tests::third_party::Setup;
 
 use super::pods::Pods;
+use super::{GENERATED_USERS, admin_password};
 use super::{VOTERS, assert_rows, execute, helm, helm_on, parse, secret, setup};
 
 /// The metadata of an object that belongs to the release.
@@ -56,7 +57,7 @@ fn object(path: &str, pods: &str, secrets: &[Value]) -> Option<Value> {
         "/api/v1" => resources("v1", &["Pod", "Secret", "Service"]),
         "/apis/policy/v1" => resources("policy/v1", &["PodDisruptionBudget"]),
         "/apis/apps/v1" => resources("apps/v1", &["StatefulSet"]),
-        "/apis/apps/v1/namespaces/shop/statefulsets/wallaby" => json!({
+        "/apis/apps/v1/namespaces/shop/statefulsets/wallaby" if !pods.is_empty() => json!({
             "apiVersion": "apps/v1",
             "kind": "StatefulSet",
             "metadata": owned("wallaby"),
@@ -158,7 +159,7 @@ fn upgrade_is_rejected_while_another_voter_is_down() {
                 &setup,
                 "template",
                 (pods, &[]),
-                &json!({ "voters": voters }),
+                &json!({"auth": {"open": true}, "voters": voters}),
             ),
             expected,
         ) {
@@ -183,7 +184,8 @@ fn upgrade_is_rejected_if_the_hook_could_not_work() {
     ];
     for key in ["httpTLS", "auth"] {
         let with = |name| {
-            let values = json!({ key: {"secretName": name} });
+            let mut values = json!({"auth": {"open": true}});
+            values[key] = json!({ "secretName": name });
             dry_run(&setup, "template", ("rrr", &secrets), &values)
         };
         let error = with("old").unwrap_err();
@@ -194,10 +196,52 @@ fn upgrade_is_rejected_if_the_hook_could_not_work() {
 
 #[test]
 #[ignore = "third party: cargo test-all --ci"]
+fn only_the_first_installation_generates_a_password() {
+    let Some(setup) = setup() else { return };
+    let users_after = |release: (&str, &[Value]), auth: Value| {
+        let objects = parse(&dry_run(
+            &setup,
+            "template",
+            release,
+            &json!({ "auth": auth }),
+        )?);
+        let is_it = |it: &Value| it["metadata"]["name"] == GENERATED_USERS;
+        Ok::<_, String>(objects.into_iter().find(is_it))
+    };
+    let with = |name| json!({"users": [{"username": name, "password": "p", "perms": []}]});
+    let first = [users_after(("", &[]), json!({})).unwrap().unwrap()];
+    let password = admin_password(&first[0]);
+    assert!(password.is_some());
+    for (auth, expected) in [
+        (json!({}), &password),
+        (with("app"), &password),
+        (with("admin"), &None),
+    ] {
+        let secret = users_after(("rrr", &first), auth).unwrap().unwrap();
+        assert_eq!(admin_password(&secret), *expected);
+    }
+
+    let listed = [users_after(("", &[]), with("app")).unwrap().unwrap()];
+    assert_eq!(admin_password(&listed[0]), None);
+    for secrets in [&[][..], &listed] {
+        let error = users_after(("rrr", secrets), json!({})).unwrap_err();
+        assert!(error.contains("auth.open=true"), "{error}");
+    }
+    let error = helm(&setup, &["template", "--is-upgrade"], &json!({})).unwrap_err();
+    assert!(error.contains("auth.open=true"), "{error}");
+    assert_eq!(users_after(("rrr", &[]), json!({"open": true})), Ok(None));
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn former_values_change_nothing_but_the_notes() {
     let Some(setup) = setup() else { return };
     let with = |exists: Value, restores: Value| {
-        let mut values = json!({"nodeTLS": {"secretName": "peer"}, "archive": {"url": "s3://b"}});
+        let mut values = json!({
+            "auth": {"open": true},
+            "nodeTLS": {"secretName": "peer"},
+            "archive": {"url": "s3://b"},
+        });
         if !exists.is_null() {
             (values["clusterExists"], values["archive"]["autoRestore"]) = (exists, restores);
         }

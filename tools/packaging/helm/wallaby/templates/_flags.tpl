@@ -25,6 +25,7 @@
 - --node-cert=/etc/wallaby/node/tls.crt
 - --node-key=/etc/wallaby/node/tls.key
 - --node-ca-cert=/etc/wallaby/node/ca.crt
+{{- /* The default, except in an image of 0.6.0. */}}
 - --node-verify-client
 {{- if not .Values.nodeTLS.secretName }}
 - --node-verify-server-name={{ $name }}
@@ -37,7 +38,9 @@
 - --http-cert=/etc/wallaby/http/tls.crt
 - --http-key=/etc/wallaby/http/tls.key
 {{- end }}
-{{- if or .Values.auth.users .Values.auth.secretName }}
+{{- if .Values.auth.open }}
+- --auth=off
+{{- else }}
 - --auth=/etc/wallaby/auth/users.json
 {{- /* Only a leader of 0.5.0 demands this. A new pod that it rejected would stall the upgrade. */}}
 - --join-as=wallaby-node

@@ -24,15 +24,18 @@ data:
   {{- end }}
 {{- end }}
 
-{{- if .Values.auth.users }}
-{{- $secret := printf "%s-generated-users" $name }}
-{{- $password := randAlphaNum 40 }}
-{{- with lookup "v1" "Secret" .Release.Namespace $secret }}
-{{- $password = get .data "join-password" | b64dec }}
-{{- end }}
+{{- $secret := include "wallaby.generatedUsers" . }}
+{{- if $secret }}
+{{- $old := lookup "v1" "Secret" .Release.Namespace $secret }}
+{{- $password := dig "data" "join-password" "" $old | b64dec | default (randAlphaNum 40) }}
 {{- /* The user of the commands in a pod: `init` needs join and load, and the hook needs status. */}}
 {{- $perms := list "join" "load" "status" }}
 {{- $users := list (dict "username" "wallaby-node" "password" $password "perms" $perms) }}
+{{- $admin := "" }}
+{{- if include "wallaby.hasGeneratedAdmin" . }}
+{{- $admin = dig "data" "admin-password" "" $old | b64dec | default (randAlphaNum 40) }}
+{{- $users = append $users (dict "username" "admin" "password" $admin "perms" (list "all")) }}
+{{- end }}
 {{- /* The kubelet's probes have no credentials. */}}
 {{- $anonymous := list "ready" }}
 {{- range .Values.auth.users }}
@@ -55,4 +58,7 @@ metadata:
 data:
   users.json: {{ toJson $users | b64enc }}
   join-password: {{ b64enc $password }}
+  {{- with $admin }}
+  admin-password: {{ b64enc . }}
+  {{- end }}
 {{- end }}

@@ -6,12 +6,11 @@
 {{- $isVoter := eq $component "voter" }}
 {{- /* Without a destination, the Secrets of the archive serve `init --copy`. */}}
 {{- $archive := ternary $values.archive dict (and $isVoter (ne ($values.archive.url | default "") "off")) }}
-{{- $generatedUsers := ternary "" (print $name "-generated-users") (empty $values.auth.users) }}
 {{- $stopWait := ternary (int $values.voters.stopWaitSeconds) 0 $isVoter }}
 {{- /* The Secret of each directory in /etc/wallaby. */}}
 {{- $secrets := dict
     "archive" $archive.keySecretName
-    "auth" (or $values.auth.secretName $generatedUsers)
+    "auth" (or $values.auth.secretName (include "wallaby.generatedUsers" $))
     "http" $values.httpTLS.secretName
     "node" (or $values.nodeTLS.secretName $values.nodeTLS.clusterKeySecretName
       (print $name "-generated-tls")) }}

@@ -16,6 +16,15 @@
 {{- if and .Values.auth.users .Values.auth.secretName }}
 {{- fail "auth.users and auth.secretName are alternatives; set only one" }}
 {{- end }}
+{{- if or .Values.auth.users .Values.auth.secretName }}
+{{- if .Values.auth.open }}
+{{- fail "auth.open and users in auth.users or auth.secretName are alternatives; set only one" }}
+{{- end }}
+{{- else if not (or .Values.auth.open (include "wallaby.hasGeneratedAdmin" .)) }}
+{{- /* A new password would lock out the clients that the release already has. */}}
+{{- fail (print "this upgrade has no users; set auth.users or auth.secretName, or set auth.open=true "
+    "to give every client full access. A dry run needs --dry-run=server to find a generated admin") }}
+{{- end }}
 {{- $seen := dict }}
 {{- range .Values.auth.users }}
 {{- $user := printf "auth.users: the user %q" .username }}
@@ -47,7 +56,7 @@
 {{- end }}
 {{- end }}
 
-{{- if and .Values.serviceMonitor.enabled .Values.auth.users }}
+{{- if and .Values.serviceMonitor.enabled (include "wallaby.generatedUsers" .) }}
 {{- $canScrape := .Values.serviceMonitor.basicAuthSecretName }}
 {{- range .Values.auth.users }}
 {{- $canScrape = or $canScrape (and (eq .username "*") (or (has "status" .perms) (has "all" .perms))) }}
@@ -85,7 +94,7 @@
 {{- $managed := dict
     "cluster-name" "use clusterName"
     "archive|archive-keep|archive-key|auto-restore" "use the values under `archive`"
-    "auth|join-as.*" "use the values under `auth`"
+    "auth|auth-generate|join-as.*" "use the values under `auth`"
     "http-cert|http-key" "use httpTLS.secretName"
     "cluster-key|insecure-cluster|node-(cert|key|ca-cert|no-verify|verify-(client|common-name))"
       "use the values under `nodeTLS`"
