@@ -20,6 +20,7 @@ mod discovery_flags;
 mod extensions;
 mod flag_values;
 mod flags;
+mod generated_users;
 mod greeting;
 mod http_config;
 mod http_flags;

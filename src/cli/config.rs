@@ -2,7 +2,7 @@
 //!
 //! Errors name the offending flag, and are reported before anything is written to disk.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use crate::cli::discovery_flags::RelatedFlags;
 use crate::cli::flags::ServeFlags;
 use crate::cli::http_config::HttpConfig;
 use crate::cli::logging::LogOptions;
+use crate::cli::node_tls_flags::OtherFlags;
 use crate::cli::rqlited_flags::IgnoredFlag;
 use crate::cli::store_flags::StoreConfig;
 use crate::cli::usage_hint::explain_file;
@@ -79,7 +80,10 @@ impl ServeConfig {
         let awaits_init = join.contains(own) && flags.bootstrap_expect == 0;
         let has_tls = flags.http.http_cert.is_some();
         let mut http = HttpConfig::from_flags(flags.http, &flags.http_addr)?;
-        let node_certificates = flags.node_tls.certificates(flags.cluster_key.is_some())?;
+        let node_certificates = flags.node_tls.certificates(&OtherFlags {
+            has_cluster_key: flags.cluster_key.is_some(),
+            is_insecure: flags.insecure_cluster,
+        })?;
         let timing = &flags.timing;
         let database = DatabaseConfig {
             checkpoint_entries: timing.raft_snap,
@@ -184,6 +188,13 @@ fn check(flags: &ServeFlags) -> Result<(), ConfigError> {
         has_bootstrap_expect,
         is_voter,
     })?;
+    let has_peers = has_join || flags.discovery.is_enabled();
+    if flags.http.auth_generate && flags.http.auth.is_none() && has_peers {
+        return Err(ConfigError::Conflict(
+            "--auth-generate is for a single node, because all nodes need the same users; create \
+             them with `wallaby user add`, and pass --auth FILE",
+        ));
+    }
     if has_bootstrap_expect && !is_voter {
         let rule = "bootstrapping only applicable to voting nodes";
         return Err(ConfigError::Conflict(rule));
@@ -232,7 +243,7 @@ fn unset_empty(flags: &mut ServeFlags) {
 }
 
 /// Checks that the addresses are well formed and distinct, that the advertised ones are routable,
-/// and that the Raft port is not exposed without authentication.
+/// and that no port is exposed without authentication by accident.
 fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
     let http_adv = flags.http_adv_addr.as_ref().unwrap_or(&flags.http_addr);
     let raft_adv = flags.raft_adv_addr.as_ref().unwrap_or(&flags.raft_addr);
@@ -252,7 +263,7 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
     if flags.http_addr == flags.raft_addr || http_adv == raft_adv {
         return Err(ConfigError::Conflict("HTTP and Raft addresses must differ"));
     }
-    // A first listen address of 0.0.0.0 needs up to three more flags, so name them all at once.
+    // A first listen address of 0.0.0.0 needs up to four more flags, so name them all at once.
     let mut missing = Vec::new();
     for (protocol, addr, flag) in [
         ("HTTP", http_adv, "http-addr or --http-adv-addr"),
@@ -270,29 +281,36 @@ fn check_addresses(flags: &ServeFlags) -> Result<(), ConfigError> {
             });
         }
     }
-    // Access to the Raft port gives full access to the data, so exposing it must be explicit.
+    // Either port gives full access to the data, so exposing it must be explicit.
+    let is_auth_chosen = flags.http.auth.is_some() || flags.http.auth_generate;
+    if !is_auth_chosen && !is_loopback("http-addr", &flags.http_addr)? {
+        missing.push(ConfigError::Conflict(
+            "a non-loopback HTTP address needs --auth FILE (create one with `wallaby user add`), \
+             or `--auth off` to give every client full access; version 0.6.0 accepts both, so add \
+             one before you upgrade",
+        ));
+    }
     let has_secret = flags.cluster_key.is_some() || flags.node_tls.node_cert.is_some();
-    if !has_secret && !flags.insecure_cluster {
-        let resolved: Vec<SocketAddr> = flags
-            .raft_addr
-            .to_socket_addrs()
-            .map_err(|source| {
-                let addr = flags.raft_addr.clone();
-                ConfigError::invalid("raft-addr", ValueError::Unresolvable { addr, source })
-            })?
-            .collect();
-        if !resolved.iter().all(|addr| addr.ip().is_loopback()) {
-            missing.push(ConfigError::Conflict(
-                "a non-loopback Raft address needs --cluster-key FILE (create one with `wallaby \
-                 keygen`), or --node-cert and --node-key, or --insecure-cluster on a trusted \
-                 network",
-            ));
-        }
+    if !has_secret && !flags.insecure_cluster && !is_loopback("raft-addr", &flags.raft_addr)? {
+        missing.push(ConfigError::Conflict(
+            "a non-loopback Raft address needs --cluster-key FILE (create one with `wallaby \
+             keygen`), or --node-cert, --node-key and --node-ca-cert, or --insecure-cluster on a \
+             trusted network",
+        ));
     }
     if missing.is_empty() {
         return Ok(());
     }
     Err(ConfigError::Several(missing))
+}
+
+/// Whether only this machine can reach `addr`, the listen address in `flag`.
+fn is_loopback(flag: &'static str, addr: &str) -> Result<bool, ConfigError> {
+    let mut resolved = addr.to_socket_addrs().map_err(|source| {
+        let addr = addr.to_owned();
+        ConfigError::invalid(flag, ValueError::Unresolvable { addr, source })
+    })?;
+    Ok(resolved.all(|addr| addr.ip().to_canonical().is_loopback()))
 }
 
 /// Checks sizes and counts against the limits of the formats and of the machine.
@@ -504,7 +522,26 @@ mod tests {
         assert_rejected(&[open, "data"], "needs --cluster-key FILE");
         assert!(config(&[open, "--insecure-cluster", "data"]).is_ok());
         assert!(config(&[open, "--cluster-key=key", "data"]).is_ok());
-        assert!(config(&[open, "--node-cert=c", "--node-key=k", "data"]).is_ok());
+        let unchecked = [open, "--node-cert=c", "--node-key=k", "data"];
+        assert_rejected(&unchecked, "--insecure-cluster");
+        for way in ["--node-ca-cert=a", "--insecure-cluster"] {
+            assert!(config(&[&[way], &unchecked[..]].concat()).is_ok());
+        }
+    }
+
+    #[test]
+    fn exposed_http_port_requires_users_or_opt_out() {
+        for addr in ["0.0.0.0:1", "[::]:1", "192.0.2.1:1"] {
+            let open = ["--http-addr", addr, "--http-adv-addr=localhost:1", "data"];
+            assert_rejected(&open, "needs --auth FILE");
+            for way in ["--auth=f", "--auth=off", "--auth-generate"] {
+                assert!(config(&[&[way], &open[..]].concat()).is_ok());
+            }
+        }
+        for addr in ["127.0.0.2:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
+            assert!(config(&["--http-addr", addr, "data"]).is_ok());
+        }
+        assert_rejected(&["--auth-generate", "--join=a", "data"], "single node");
     }
 
     #[test]

@@ -203,7 +203,8 @@ pub(crate) struct ServeFlags {
     /// Node certificates, the alternative to a cluster key.
     #[command(flatten)]
     pub(crate) node_tls: NodeTlsFlags,
-    /// Allow a non-loopback Raft address without a cluster key or node certificates. Use only on a
+    /// Let anyone who can reach the Raft address act as a node: allow a non-loopback address
+    /// without a key or certificates, or certificates without --node-verify-client. Use only on a
     /// trusted network.
     #[arg(long)]
     pub(crate) insecure_cluster: bool,

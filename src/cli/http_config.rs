@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +12,15 @@ use wallaby_runtime::auth::{CredentialStore as _, Credentials, Permission};
 
 use crate::cli::backup_settings::OFF;
 use crate::cli::config_error::{ConfigError, ValueError, check_duration};
+use crate::cli::generated_users::{self, GeneratedUsersError};
 use crate::cli::http_flags::HttpFlags;
 
 /// The validated HTTP flags. No file has been read yet.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpConfig {
     auth: Option<PathBuf>,
+    /// Whether `auth` is yet to be set to the file of `--auth-generate`.
+    generates_users: bool,
     /// Whether `--auth` is explicitly `off`.
     pub(crate) is_auth_off: bool,
     join_as: Option<String>,
@@ -38,6 +41,8 @@ pub(crate) struct LoadedHttpConfig {
 /// The reason a file named by an HTTP flag is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HttpFileError {
+    #[error(transparent)]
+    GeneratedUsers(#[from] GeneratedUsersError),
     #[error("--join-as: a password is required, from --auth or --join-as-password-file")]
     NoJoinPassword,
     #[error("--join-as: {}: {source}", file.display())]
@@ -60,6 +65,7 @@ impl HttpConfig {
     /// Validates the flags. The host name in the listen address `http_addr` becomes an allowed
     /// host.
     pub(crate) fn from_flags(mut flags: HttpFlags, http_addr: &str) -> Result<Self, ConfigError> {
+        let generates_users = flags.auth_generate && flags.auth.is_none();
         let is_auth_off = flags.auth.take_if(|file| file.as_os_str() == OFF).is_some();
         check_timeouts(&flags)?;
         let tls = tls_options(&flags)?;
@@ -82,6 +88,7 @@ impl HttpConfig {
         allow_hosts.push(http_addr.to_owned());
         Ok(Self {
             auth: flags.auth,
+            generates_users,
             is_auth_off,
             join_as: flags.join_as,
             join_as_password_file: flags.join_as_password_file,
@@ -109,6 +116,22 @@ impl HttpConfig {
     pub(crate) fn publish_flags(&mut self, flags: Vec<String>) {
         let report = Report::new("shared_flags", move || flags.clone().into());
         self.options.reports.push(report);
+    }
+
+    /// Selects the users file of `--auth-generate`. Creates it for a new node, unless
+    /// `only_checks`.
+    pub(crate) fn provide_users(
+        &mut self,
+        data_dir: &Path,
+        only_checks: bool,
+    ) -> Result<(), HttpFileError> {
+        if std::mem::take(&mut self.generates_users) {
+            self.auth = match generated_users::find(data_dir)? {
+                None if !only_checks => Some(generated_users::create(data_dir)?),
+                found => found,
+            };
+        }
+        Ok(())
     }
 
     /// Loads the users file, the certificates and the join password.

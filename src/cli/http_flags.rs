@@ -9,12 +9,16 @@ use crate::cli::otlp_flags::OtlpFlags;
 /// Authentication, TLS, CORS, limits and telemetry.
 #[derive(clap::Args)]
 pub(crate) struct HttpFlags {
-    /// File with users, passwords and permissions, in rqlite's format. Without it, every client has
-    /// full access. Where the cluster has required a login, that needs the value `off`.
+    /// File with users, passwords and permissions, in rqlite's format. The value `off` gives every
+    /// client full access. That is the default only on a loopback address, and only if the cluster
+    /// has not required a login.
     #[arg(long, value_name = "FILE")]
     pub(crate) auth: Option<PathBuf>,
-    /// User to join a cluster as, if it has users but neither --cluster-key nor
-    /// --node-verify-client.
+    /// Without --auth, use users.json in the data directory. A new single node creates that file,
+    /// with a generated password for the user admin.
+    #[arg(long)]
+    pub(crate) auth_generate: bool,
+    /// User to join a cluster as, if it has users but neither --cluster-key nor --node-ca-cert.
     #[arg(long, value_name = "USER")]
     pub(crate) join_as: Option<String>,
     /// File with the password of the --join-as user, if --auth has only its hash.

@@ -1,8 +1,9 @@
 //! The flags of `wallaby serve` that authenticate nodes with the operator's own certificates. The
-//! names and meanings are rqlited's.
+//! names and meanings are rqlited's, but connecting nodes are verified by default.
 
 use std::path::PathBuf;
 
+use wallaby_client::switch;
 use wallaby_transport::CertificateOptions;
 
 use crate::cli::config_error::ConfigError;
@@ -23,10 +24,11 @@ pub(crate) struct NodeTlsFlags {
     /// Do not verify the certificates of the nodes that this node connects to.
     #[arg(long)]
     node_no_verify: bool,
-    /// Require connecting nodes to present a certificate signed by a CA in --node-ca-cert. Without
-    /// this, anyone who can reach the Raft address can act as a node.
-    #[arg(long)]
-    node_verify_client: bool,
+    /// Require connecting nodes to present a certificate signed by a CA in --node-ca-cert. This is
+    /// the default with that flag, and turning it off needs --insecure-cluster.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = switch, value_name = "BOOL")]
+    node_verify_client: Option<bool>,
     /// Server name to verify when connecting to other nodes (default: the host in their address).
     #[arg(
         long,
@@ -45,15 +47,24 @@ pub(crate) struct NodeTlsFlags {
     node_verify_common_name: String,
 }
 
+/// The other flags that decide how nodes are authenticated.
+#[derive(Default)]
+pub(crate) struct OtherFlags {
+    /// Whether `--cluster-key` is set.
+    pub(crate) has_cluster_key: bool,
+    /// Whether `--insecure-cluster` is set.
+    pub(crate) is_insecure: bool,
+}
+
 impl NodeTlsFlags {
-    /// Validates the flags without reading any file. `has_key` is whether `--cluster-key` is set.
+    /// Validates the flags without reading any file.
     ///
     /// # Errors
     ///
     /// A required flag is missing, or a flag requests a verification that would not be performed.
     pub(crate) fn certificates(
         &self,
-        has_key: bool,
+        others: &OtherFlags,
     ) -> Result<Option<CertificateOptions>, ConfigError> {
         let reject = |rule| Err(ConfigError::Conflict(rule));
         let verifies_server = !self.node_no_verify;
@@ -67,10 +78,13 @@ impl NodeTlsFlags {
             }
             _ => return reject("either both --node-cert and --node-key must be set, or neither"),
         };
-        if has_key {
+        if others.has_cluster_key {
             return reject("--cluster-key and --node-cert are mutually exclusive");
         }
-        if self.node_verify_client && self.node_ca_cert.is_none() {
+        let verifies_client = self
+            .node_verify_client
+            .unwrap_or(self.node_ca_cert.is_some());
+        if verifies_client && self.node_ca_cert.is_none() {
             return reject("--node-verify-client needs --node-ca-cert with the CAs to trust");
         }
         let given = |name: &String| Some(name.clone()).filter(|name| !name.is_empty());
@@ -79,10 +93,17 @@ impl NodeTlsFlags {
         if server_name.is_some() && !verifies_server {
             return reject("--node-verify-server-name cannot be used with --node-no-verify");
         }
-        if common_name.is_some() && !verifies_server && !self.node_verify_client {
+        if common_name.is_some() && !verifies_server && !verifies_client {
             return reject(
                 "--node-verify-common-name cannot be used with --node-no-verify unless \
                  --node-verify-client is set",
+            );
+        }
+        if !verifies_client && !others.is_insecure {
+            return reject(
+                "--node-cert does not keep others from acting as a node unless connecting nodes \
+                 are verified; pass --node-ca-cert FILE without --node-verify-client=false, or \
+                 --insecure-cluster on a trusted network",
             );
         }
         Ok(Some(CertificateOptions {
@@ -90,7 +111,7 @@ impl NodeTlsFlags {
             key: key.clone(),
             ca_file: self.node_ca_cert.clone(),
             verify_server: verifies_server,
-            verify_client: self.node_verify_client,
+            verify_client: verifies_client,
             server_name,
             common_name,
         }))
@@ -105,7 +126,7 @@ impl NodeTlsFlags {
                 "--node-ca-cert needs --node-cert and --node-key",
             ),
             (
-                self.node_verify_client,
+                self.node_verify_client == Some(true),
                 "--node-verify-client needs --node-cert and --node-key",
             ),
             (
@@ -133,12 +154,17 @@ mod tests {
     struct Line {
         #[command(flatten)]
         flags: NodeTlsFlags,
+        #[arg(long)]
+        insecure_cluster: bool,
     }
 
     fn options(flags: &[&str]) -> Result<Option<CertificateOptions>, String> {
         let words = ["wallaby"].iter().chain(flags);
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        let made = line.flags.certificates(false);
+        let made = line.flags.certificates(&OtherFlags {
+            is_insecure: line.insecure_cluster,
+            ..OtherFlags::default()
+        });
         made.map_err(|error| error.to_string())
     }
 
@@ -178,18 +204,31 @@ mod tests {
     #[test]
     fn cluster_key_excludes_certificates() {
         let line = Line::try_parse_from(["wallaby"].iter().chain(&PAIR)).unwrap();
-        let error = line.flags.certificates(true).unwrap_err().to_string();
+        let others = OtherFlags {
+            has_cluster_key: true,
+            ..OtherFlags::default()
+        };
+        let error = line.flags.certificates(&others).unwrap_err().to_string();
         assert!(error.contains("mutually exclusive"), "{error}");
     }
 
     #[test]
-    fn verifies_servers_by_default() {
-        let plain = options(&PAIR).unwrap().unwrap();
-        assert!(plain.verify_server && !plain.verify_client);
+    fn unverified_peers_need_insecure_cluster() {
+        for flags in [&[][..], &["--node-ca-cert=a", "--node-verify-client=false"]] {
+            let mut flags = with(flags);
+            assert_rejected(&flags, "--insecure-cluster");
+            flags.push("--insecure-cluster");
+            assert!(!options(&flags).unwrap().unwrap().verify_client);
+        }
+    }
+
+    #[test]
+    fn verifies_both_sides_by_default() {
+        let plain = options(&with(&["--node-ca-cert=a"])).unwrap().unwrap();
+        assert!(plain.verify_server && plain.verify_client);
         assert_eq!((plain.server_name, plain.common_name), (None, None));
         let all = options(&with(&[
             "--node-no-verify",
-            "--node-verify-client",
             "--node-ca-cert=a",
             "--node-verify-common-name=n",
         ]));

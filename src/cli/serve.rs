@@ -59,6 +59,9 @@ pub(crate) enum ServeError {
     /// The node cannot open or close.
     #[error(transparent)]
     Node(#[from] wallaby_runtime::error::Error),
+    /// The other nodes would reject this node's certificate, or its files are unusable.
+    #[error(transparent)]
+    NodeCertificate(#[from] wallaby_transport::OwnCertificateError),
     /// The node failed permanently while running.
     #[error("out of service: {0}")]
     OutOfService(String),
@@ -121,7 +124,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     warn_of_old_flags(&config);
     let time_zone = TimeZone::local().map_err(ServeError::TimeZone)?;
     time_zone.check_variable();
-    let mut http = config.http.load()?;
+    let mut http = load_credentials(&mut config)?;
     divide_descriptors(&mut config.host, &mut http.options.connections_max);
     config.host.database.join_as.clone_from(&http.join_as);
     join::add_urls(
@@ -178,6 +181,17 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
             source: restart(),
         }),
     }
+}
+
+/// Checks the node certificate, and loads the files of the HTTP flags.
+fn load_credentials(config: &mut ServeConfig) -> Result<LoadedHttpConfig, ServeError> {
+    if let Some(certificates) = &config.host.node_certificates {
+        certificates.check_own(config.host.node.advertised_raft_addr())?;
+    }
+    config
+        .http
+        .provide_users(&config.data_dir, config.only_checks)?;
+    Ok(config.http.load()?)
 }
 
 fn warn_of_old_flags(config: &ServeConfig) {

@@ -247,7 +247,7 @@ impl Files {
 
     /// The flags that enable mutual TLS between nodes with these files.
     #[must_use]
-    pub fn node_flags(&self) -> [&str; 7] {
+    pub fn node_flags(&self) -> [&str; 6] {
         [
             "-node-cert",
             text(&self.certificate),
@@ -255,7 +255,6 @@ impl Files {
             text(&self.key),
             "-node-ca-cert",
             text(&self.authority),
-            "-node-verify-client",
         ]
     }
 

@@ -128,8 +128,8 @@ pub fn prepare_in_namespaces(switched: &Switched, nodes: usize, flags: &[&str]) 
         cluster.move_to_namespace(node, &switched.namespace(node), http, own);
         let arguments = cluster.arguments(node);
         *value_of(arguments, "-join") = raft.join(",");
-        // The network is private to these nodes.
-        arguments.insert(0, "-insecure-cluster".to_owned());
+        // The network is private to these nodes. A later `-auth` overrides this one.
+        arguments.splice(0..0, ["-insecure-cluster", "-auth=off"].map(str::to_owned));
     }
     cluster
 }

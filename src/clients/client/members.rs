@@ -158,11 +158,16 @@ fn print_join_instructions(members: &[Member], shared_flags: &Value, backup_flag
         notes.push("Its certificates must be valid for its own host.");
     }
     let admits = |name| has_flag(&shared_flags, name);
-    if admits("--auth")
-        && !["--cluster-key", "--node-verify-client", "--join-as"]
-            .map(admits)
-            .contains(&true)
-    {
+    let is_given = |prefix| shared_flags.iter().any(|flag| flag.starts_with(prefix));
+    if !is_given("--auth=") {
+        notes.push("Beyond loopback, it needs --auth FILE, or `--auth off` if there are no users.");
+    }
+    let verifies_peers = if is_given("--node-verify-client") {
+        admits("--node-verify-client")
+    } else {
+        admits("--node-ca-cert")
+    };
+    if admits("--auth") && !(verifies_peers || admits("--cluster-key") || admits("--join-as")) {
         arguments.push("--join-as USER --join-as-password-file FILE".to_owned());
         notes.push("USER needs the permission join, and FILE has that user's password.");
     }

@@ -75,7 +75,9 @@ pub use wallaby_store::data_dir::identity::write_durably;
 pub use wallaby_store::data_dir::member_list::has_joined;
 pub use wallaby_store::data_dir::scratch::Scratch;
 pub use wallaby_store::data_dir::upload::{Content, Upload};
-pub use wallaby_store::data_dir::{check_auth, has_other_files, record_auth, take_data_dir};
+pub use wallaby_store::data_dir::{
+    belongs_to_node, check_auth, has_other_files, record_auth, take_data_dir,
+};
 pub use wallaby_store::disk::space::reserve as disk_reserve_bytes;
 pub use wallaby_store::disk::watch::DISK_WATCH_INTERVAL;
 pub use wallaby_store::recovery::rebuild::{self, describe as describe_corruption, seed_spool};

@@ -77,7 +77,16 @@ fn restrict_access(dir: &Path) -> Result<(), Error> {
 ///
 /// `Io` if the directory cannot be read.
 pub fn has_other_files(dir: &Path) -> Result<bool, Error> {
-    Ok(is_used(dir)? && !is_used(&dir.join(identity::FILE))?)
+    Ok(is_used(dir)? && !belongs_to_node(dir)?)
+}
+
+/// Whether a node has started with `dir` as its data directory. Blocks.
+///
+/// # Errors
+///
+/// `Io` if the directory cannot be read.
+pub fn belongs_to_node(dir: &Path) -> Result<bool, Error> {
+    is_used(&dir.join(identity::FILE))
 }
 
 /// Keeps a node that has had users from starting without them by mistake. Blocks.

@@ -679,12 +679,15 @@ impl Names {
         match self {
             Self::AnyNode => ANY_NODE.to_owned(),
             Self::Fixed(name) => name.clone(),
-            Self::Host => {
-                let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
-                host.trim_matches(['[', ']']).to_owned()
-            }
+            Self::Host => host_of(addr).to_owned(),
         }
     }
+}
+
+/// The host of `HOST:PORT`, without the brackets of an IPv6 address.
+pub(super) fn host_of(addr: &str) -> &str {
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+    host.trim_matches(['[', ']'])
 }
 
 /// Builds the QUIC client and server configurations.
@@ -771,5 +774,5 @@ const NO_LONGER_TRUSTED: &str = "the certificate presented on this connection is
 
 const NOT_LOOPBACK: &str = "cannot bind a non-loopback address without a cluster key or \
     certificates, because anyone who can reach this port has full access to the data; create a \
-    key with `wallaby keygen` and pass `--cluster-key FILE` to every node, use --node-cert and \
-    --node-key, or pass `--insecure-cluster`";
+    key with `wallaby keygen` and pass `--cluster-key FILE` to every node, use --node-cert, \
+    --node-key and --node-ca-cert, or pass `--insecure-cluster`";

@@ -9,6 +9,7 @@
 //! | `key` | the cluster key, its text form and key derivation |
 //! | `certificate` | the cluster CA and node certificates |
 //! | `pki`, `pem` | certificates supplied by the operator, and PEM files |
+//! | `own_certificate` | checks that peers would accept this node's certificate |
 //! | `reload`, `file_watcher` | reloading certificate files when they change |
 //! | `tls`, `verifiers`, `trust` | TLS settings for each [`Security`] mode; peer verification |
 //! | `client_tls` | TLS settings for services outside the cluster |
@@ -48,6 +49,7 @@ mod hello;
 mod key;
 mod limits;
 mod misdirected;
+mod own_certificate;
 mod peer_identity;
 pub mod pem;
 mod pki;
@@ -72,6 +74,7 @@ pub use hello::{DialerRole, Hello, HelloReply, HelloVerdict};
 pub use key::{ClusterKey, KeyError};
 pub use limits::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES};
 pub use misdirected::MisdirectedDial;
+pub use own_certificate::OwnCertificateError;
 pub use peer_identity::PeerIdentity;
 pub use pki::CertificateOptions;
 pub use server::Handler;

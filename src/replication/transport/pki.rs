@@ -166,6 +166,11 @@ impl Loaded {
         })
     }
 
+    /// The node's certificate, followed by any intermediates.
+    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.chain
+    }
+
     /// The private key's bytes.
     pub(super) fn secret(&self) -> &[u8] {
         self.key.secret_der()

@@ -17,16 +17,6 @@ pub(crate) fn listen(config: &HostConfig, default: &PreparedDirectory) -> Result
         (None, None) => Security::Loopback,
     };
     let bind = resolve(&config.node.raft_addr)?;
-    if let Security::Certificates(certificates) = &security
-        && !certificates.verify_client
-        && !bind.ip().is_loopback()
-    {
-        tracing::warn!(
-            raft_addr = config.node.raft_addr,
-            "--node-verify-client is not set: anyone who can reach this address can act as a \
-             cluster node and read or modify the database"
-        );
-    }
     let idle_timeout = config.database.election_timeout().max(IDLE_MIN);
     let opened = EndpointOptions {
         bind,

@@ -5,7 +5,8 @@
 # This builds the image from source, unless it exists. Add --build after the source has changed. In
 # a release archive, build the image first; see `wallaby help docker`.
 #
-# The nodes share a private network, so they run without a cluster key.
+# The nodes share a private network, so they run without a cluster key. They have no users either, so
+# publish the port only on loopback.
 
 x-node: &node
   image: wallaby
@@ -37,19 +38,22 @@ services:
       args: {BINARY: source}
     command: "--node-id 1 --http-addr 0.0.0.0:4001 --http-adv-addr node1:4001
       --raft-addr 0.0.0.0:4002 --raft-adv-addr node1:4002
-      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3 --insecure-cluster /data"
+      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3
+      --insecure-cluster --auth off /data"
     volumes: ["data1:/data"]
   node2:
     <<: *node
     command: "--node-id 2 --http-addr 0.0.0.0:4001 --http-adv-addr node2:4001
       --raft-addr 0.0.0.0:4002 --raft-adv-addr node2:4002
-      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3 --insecure-cluster /data"
+      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3
+      --insecure-cluster --auth off /data"
     volumes: ["data2:/data"]
   node3:
     <<: *node
     command: "--node-id 3 --http-addr 0.0.0.0:4001 --http-adv-addr node3:4001
       --raft-addr 0.0.0.0:4002 --raft-adv-addr node3:4002
-      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3 --insecure-cluster /data"
+      --join node1:4002,node2:4002,node3:4002 --bootstrap-expect 3
+      --insecure-cluster --auth off /data"
     volumes: ["data3:/data"]
 
 volumes:

@@ -1,7 +1,7 @@
-//! Three nodes with exactly the flags of the Docker Compose file form a cluster, each in its own
-//! network namespace. Host names are replaced by IP addresses.
+//! Nodes with the flags of the container image, and of the Docker Compose file.
 //!
-//! This test requires root and is skipped otherwise.
+//! The latter form a cluster, each in its own network namespace, with IP addresses in place of host
+//! names. That test requires root and is skipped otherwise.
 
 use serde_json::Value;
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -79,5 +79,60 @@ fn compose_services_form_a_cluster() {
         let flag = format!("--http-adv-addr {} ", backend.unwrap());
         assert!(container.arguments.join(" ").contains(&flag), "{variable}");
     }
+    let ports = services.values().filter_map(|it| it["ports"].as_array());
+    for port in ports.flatten() {
+        assert!(port.as_str().unwrap().starts_with("127.0.0.1:"), "{port}");
+    }
     start(&containers);
+}
+
+/// A node with the default command of the image, on a port and a volume of the test.
+fn from_image() -> ProcessCluster {
+    let file = include_str!("../../../tools/packaging/container/Containerfile");
+    let line = file.lines().find_map(|line| line.strip_prefix("CMD "));
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    let (_, port) = cluster.address(0).rsplit_once(':').unwrap();
+    let line = line.unwrap().replace("4001", port);
+    let line = line.replace("/data", cluster.data_dir(0).to_str().unwrap());
+    let mut arguments: Vec<String> = serde_json::from_str(&line).unwrap();
+    arguments.insert(0, format!("-raft-addr={}", cluster.flag(0, "-raft-addr")));
+    *cluster.arguments(0) = arguments;
+    cluster
+}
+
+#[test]
+fn image_generates_a_password_once() {
+    let mut cluster = from_image();
+    std::fs::create_dir_all(cluster.data_dir(0).join("lost+found")).unwrap();
+    let login = cluster.data_dir(0).join("admin.toml").display().to_string();
+    for _ in 0..2 {
+        cluster.start_node(0);
+        cluster.wait_ready(0);
+        let log = cluster.log_text(0);
+        let (_, rest) = log.split_once("with the password ").unwrap();
+        let (password, _) = rest.split_once(';').unwrap();
+        assert_eq!(log.matches(password).count(), 1, "{log}");
+        let shell = |flags: &[&str]| {
+            let words = ["shell", "-host", cluster.address(0), "SELECT 1"];
+            wal_tests::process::run(&[&words, flags].concat()).stdout
+        };
+        assert_eq!(shell(&[]), b"");
+        assert_eq!(shell(&["-user", &format!("admin:{password}")]), b"1\n");
+        assert_eq!(shell(&["-config", &login]), b"1\n");
+        cluster.stop(0);
+    }
+}
+
+#[test]
+fn image_neither_opens_nor_locks_a_volume_without_users() {
+    let mut cluster = from_image();
+    cluster.arguments(0).insert(0, "-auth=off".to_owned());
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    cluster.stop(0);
+    cluster.arguments(0).remove(0);
+    cluster.start_node(0);
+    assert_eq!(cluster.wait_end(0).code(), Some(1));
+    assert!(cluster.log_text(0).contains("or `--auth off`"));
+    assert!(!cluster.data_dir(0).join("users.json").exists());
 }

@@ -89,7 +89,7 @@ fn loopback_listener_rejects_unknown_host() {
 
 #[test]
 fn public_listener_checks_host_for_browsers_and_reads() {
-    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-auth=off"]);
     let address = cluster.address(0).to_owned();
     let port = address.rsplit_once(':').unwrap().1.to_owned();
     let arguments = cluster.arguments(0);

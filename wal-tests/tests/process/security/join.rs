@@ -208,16 +208,17 @@ fn certificate_replaces_the_user_only_if_it_is_verified() {
     let files = Files::new(&CertificateAuthority::new("nodes"));
     let flags = [&["-auth", file.text()], &files.node_flags()[..]].concat();
     let mut cluster = ProcessCluster::prepare(2, &Formation::Join, &flags);
-    cluster
-        .arguments(0)
-        .retain(|it| it != "-node-verify-client");
+    let unverified = ["-node-verify-client=false", "-insecure-cluster"];
+    add(&mut cluster, 0, &unverified);
     cluster.start_node(0);
     cluster.wait_ready(0);
     cluster.start_node(1);
     cluster.wait_log(0, "rejected unauthorized join request");
     cluster.stop(1);
     cluster.stop(0);
-    add(&mut cluster, 0, &["-node-verify-client"]);
+    cluster
+        .arguments(0)
+        .retain(|it| !unverified.contains(&it.as_str()));
     cluster.start_all(&Formation::Join);
     assert_eq!(count_members(&cluster, 0), 2);
 }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use rcgen::{SanType, date_time_ymd};
+use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, SanType, date_time_ymd};
 use serde_json::Value;
 use wal_tests::certificates::{CertificateAuthority, CertificatePair, Files, expires_in};
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -21,6 +21,11 @@ fn files(trusted: &CertificateAuthority, shown: &CertificatePair) -> Files {
     let files = Files::new(trusted);
     files.put(shown);
     files
+}
+
+/// Makes a certificate valid for one DNS name.
+fn only_for(name: &str) -> impl FnOnce(&mut CertificateParams) {
+    move |params| params.subject_alt_names = vec![SanType::DnsName(name.try_into().unwrap())]
 }
 
 /// Appends flags to a node's command line, before the data directory.
@@ -83,13 +88,18 @@ fn peer_rejection_is_logged_once_on_both_sides() {
     let authority = CertificateAuthority::new("authority");
     let other_ca = CertificateAuthority::new("another");
     let named = ["-node-verify-common-name", "node"];
-    let expired = authority.issue_as("node", |params| {
-        params.not_before = date_time_ymd(2000, 1, 1);
-        params.not_after = date_time_ymd(2001, 1, 1);
-    });
     let own = files(&authority, &authority.issue("node"));
+    // Each of these nodes accepts its own certificate.
     let untrusted = files(&authority, &other_ca.issue("node"));
-    let old = files(&authority, &expired);
+    fs::write(
+        &untrusted.authority,
+        [authority.pem(), other_ca.pem()].concat(),
+    )
+    .unwrap();
+    let renamed = files(
+        &authority,
+        &authority.issue_as("node", only_for("db.example")),
+    );
     let misnamed = files(&authority, &authority.issue("somebody"));
     let key = own.key.with_file_name("cluster.key");
     let key = key.to_str().unwrap();
@@ -102,17 +112,12 @@ fn peer_rejection_is_logged_once_on_both_sides() {
             "it is signed by an untrusted CA",
         ),
         (
-            [&old.node_flags()[..], &named].concat(),
-            "certificate has expired",
-            "it has expired",
-        ),
-        (
-            [&misnamed.node_flags()[..], &named].concat(),
+            misnamed.node_flags().to_vec(),
             "certificate has a common name that does not match",
             "it has a common name that does not match",
         ),
         (
-            [&own.node_flags()[..], &named, &elsewhere].concat(),
+            [&renamed.node_flags()[..], &named, &elsewhere].concat(),
             "rejected this node's certificate: it is not valid for the dialed name",
             "wrong server name",
         ),
@@ -168,9 +173,7 @@ fn bootstrap_other_cluster(cluster: &mut ProcessCluster, node: usize) {
 #[test]
 fn returning_node_follows_a_leader_that_it_has_never_known() {
     let authority = CertificateAuthority::new("authority");
-    let named = authority.issue_as("node", |params| {
-        params.subject_alt_names = vec![SanType::DnsName("localhost".try_into().unwrap())];
-    });
+    let named = authority.issue_as("node", only_for("localhost"));
     let own = files(&authority, &named);
     let mut cluster = ProcessCluster::prepare(4, &Formation::Join, &own.node_flags());
     let by_name = |addr: &str| addr.replace("127.0.0.1", "localhost");
@@ -221,29 +224,22 @@ fn public_raft_address_requires_tls_or_opt_out() {
 #[test]
 fn wrong_server_name_prevents_bootstrap() {
     let authority = CertificateAuthority::new("authority");
-    let files = Files::new(&authority);
-    let wrong = ["-node-verify-server-name", "db.example"];
-    let timeout = ["-bootstrap-expect-timeout", "3s"];
-    let flags = [&files.node_flags()[..4], &wrong, &timeout].concat();
-    let trust = ["-node-ca-cert", files.authority.to_str().unwrap()];
-    let flags = [&flags[..], &trust].concat();
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
+    let files = files(
+        &authority,
+        &authority.issue_as("node", only_for("db.example")),
+    );
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &files.node_flags());
     for node in 0..3 {
         cluster.start_node(node);
-    }
-    for node in 0..3 {
         assert_eq!(cluster.wait_end(node).code(), Some(1));
         let log = cluster.log_text(node);
-        assert!(log.contains("wrong server name"), "{log}");
-        assert!(!log.contains("starting a new cluster"), "{log}");
-    }
-    // The nodes form a cluster with a server name that the certificates are valid for.
-    for node in 0..3 {
-        for word in cluster.arguments(node) {
-            if word == "db.example" {
-                "localhost".clone_into(word);
-            }
-        }
+        assert!(log.contains("--node-verify-server-name"), "{log}");
+        assert!(!cluster.data_dir(node).exists());
+        add_flags(
+            &mut cluster,
+            node,
+            &["-node-verify-server-name", "db.example"],
+        );
     }
     cluster.start_all(&Formation::Expect);
     assert_eq!(members(&cluster), 3);
@@ -373,11 +369,10 @@ fn expiry_is_announced_and_then_blamed() {
 fn expired_certificate_is_logged_and_reloadable() {
     let authority = CertificateAuthority::new("authority");
     let files = Files::new(&authority);
-    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &files.node_flags());
+    let mut cluster = ProcessCluster::start(1, &Formation::Join, &files.node_flags());
     files.put(&authority.issue_as("node", |params| {
         params.not_after = date_time_ymd(2001, 1, 1);
     }));
-    cluster.start_node(0);
     cluster.wait_log(0, "-node-cert expired at 2001-01-01");
     replace(&mut cluster, 1, || files.put(&authority.issue("node")));
     // A certificate without its matching key is not loaded.
@@ -391,6 +386,49 @@ fn expired_certificate_is_logged_and_reloadable() {
     let status = cluster.client().json(cluster.address(0), "/status");
     assert_eq!(status.unwrap()["store"]["ready"], Value::Bool(true));
     cluster.assert_healthy_logs();
+}
+
+/// Each case has a certificate, further flags, a part of the error, and the flags that it names.
+#[test]
+fn certificate_that_peers_would_reject_fails_the_check() {
+    let authority = CertificateAuthority::new("authority");
+    let only = |usage| authority.issue_as("node", |it| it.extended_key_usages = vec![usage]);
+    let unverified = ["--node-verify-client=false", "--insecure-cluster"];
+    let no_verify = ["--node-no-verify"];
+    let foreign = CertificateAuthority::new("another").issue("node");
+    let expired = authority.issue_as("node", expires_in(-1));
+    let early = authority.issue_as("node", |it| it.not_before = date_time_ymd(3000, 1, 1));
+    #[rustfmt::skip]
+    let cases: [(_, &[&str], _, &[&str]); 9] = [
+        (only(ExtendedKeyUsagePurpose::ServerAuth), &[], "for client auth", &unverified),
+        (only(ExtendedKeyUsagePurpose::ClientAuth), &[], "for server auth", &no_verify),
+        (foreign, &no_verify, "untrusted CA", &unverified),
+        (CertificatePair::self_signed(|_| ()), &no_verify, "not a CA itself", &unverified),
+        (expired, &[], "has expired", &[]),
+        (early, &[], "not valid yet", &[]),
+        (authority.issue("a"), &["-node-verify-common-name=b"], "common name", &[]),
+        (authority.issue("a"), &["-raft-adv-addr=db.example:1"], "\"db.example\"", &[]),
+        (authority.issue("a"), &unverified[..1], "connecting nodes", &unverified[1..]),
+    ];
+    for (pair, flags, expected, way_out) in cases {
+        let files = files(&authority, &pair);
+        let data = files.key.with_file_name("data");
+        let check = |more: &[&str]| {
+            let start = [&["serve", "-check-config"], &files.node_flags()[..], flags].concat();
+            process::run(&[&start, more, &[data.to_str().unwrap()]].concat())
+        };
+        let output = check(&[]);
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && error.contains(expected),
+            "{error}"
+        );
+        assert!(way_out.iter().all(|flag| error.contains(flag)), "{error}");
+        assert!(
+            way_out.is_empty() || check(way_out).status.success(),
+            "{error}"
+        );
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process;
 use wal_tests::scratch;
 
+use crate::health::set_flag;
 use crate::security::raw::{basic, connect, post, send};
 
 /// A users file in its own temporary directory.
@@ -313,6 +314,31 @@ fn startup_warning_matches_security_settings() {
         assert_eq!(warnings.len(), 1, "{log}");
         assert!(warnings[0].contains(expected), "{}", warnings[0]);
     }
+}
+
+#[test]
+fn public_http_address_requires_users_or_opt_out() {
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &[]);
+    let address = cluster.address(0).to_owned();
+    let public = address.replace("127.0.0.1", "0.0.0.0");
+    set_flag(&mut cluster, 0, "-http-addr", Some(&public));
+    set_flag(&mut cluster, 0, "-http-adv-addr", Some(&address));
+    let arguments = cluster.arguments(0).clone();
+    let mut check = Command::new(process::binary());
+    let checked = check.arg("-check-config").args(arguments).output().unwrap();
+    assert_eq!(checked.status.code(), Some(2));
+    cluster.start_node(0);
+    assert_eq!(cluster.wait_end(0).code(), Some(2));
+    for error in [
+        String::from_utf8(checked.stderr).unwrap(),
+        cluster.log_text(0),
+    ] {
+        let ways = ["--auth FILE", "--auth off", "0.6.0 accepts both"];
+        assert!(ways.iter().all(|way| error.contains(way)), "{error}");
+    }
+    assert!(!cluster.data_dir(0).exists());
+    set_flag(&mut cluster, 0, "-auth", Some("off"));
+    cluster.start_all(&Formation::Join);
 }
 
 #[test]
