@@ -4,6 +4,7 @@ use std::fs::File;
 use std::time::{Duration, SystemTime};
 
 use rusqlite::{Connection, ErrorCode};
+use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::databases::{self, execute};
 use wal_tests::hrana::Stream;
@@ -159,4 +160,33 @@ fn like_pragma_of_one_client_changes_nothing_for_others() {
     assert_eq!(sum.unwrap().integer(), 18);
     cluster.assert_identical();
     cluster.assert_healthy_logs();
+}
+
+/// SQLite 3.54.1 gave a wrong answer to each of these queries.
+#[test]
+fn answers_that_sqlite_has_corrected_stay_correct() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let mut stream = Stream::new();
+    let mut rows = |sql: &str| stream.execute(cluster.address(0), sql).unwrap().rows;
+    for sql in [
+        "CREATE TABLE names AS SELECT column1 AS v FROM (VALUES ('a'), ('B'))",
+        "CREATE TABLE pairs(a, b)",
+        "CREATE INDEX descending ON pairs(a DESC, b)",
+        "INSERT INTO pairs VALUES (1, 1), (2, NULL), (3, 3)",
+        "CREATE VIRTUAL TABLE words USING fts5(v, detail=none)",
+        "INSERT INTO words VALUES ('a'), ('a')",
+        "UPDATE words SET v = 'a b'",
+        "INSERT INTO words(words, rank) VALUES ('secure-delete', 1)",
+        "DELETE FROM words WHERE rowid = 1",
+    ] {
+        rows(sql);
+    }
+    let answers = [
+        "SELECT v FROM (SELECT v FROM names ORDER BY 1 COLLATE nocase LIMIT 9) ORDER BY v",
+        "SELECT count(*) FROM (SELECT 2 x, 5 y) WHERE (x, y) NOT IN (SELECT a, b FROM pairs)",
+        "SELECT rowid FROM words('a')",
+        "PRAGMA integrity_check",
+    ];
+    let expected = json!([[["B"], ["a"]], [[0]], [[2]], [["ok"]]]);
+    assert_eq!(json!(answers.map(rows)), expected);
 }
