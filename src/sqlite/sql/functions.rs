@@ -9,20 +9,22 @@
 pub(crate) mod builtins;
 mod cost;
 pub(crate) mod extensions;
+pub(crate) mod like;
+mod regexp;
+mod series;
 pub(crate) mod snippet;
 pub(crate) mod vector;
 
 use std::ffi::{CStr, CString};
 use std::sync::Arc;
 
-use rusqlite::limits::Limit;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ffi};
+use wallaby_mutants::Bug;
 
 use crate::failure::Failure;
 use crate::guard::authorizer::Guard;
 use crate::guard::limits::Limits;
-use crate::guard::patterns::PRODUCT_MAX;
 use crate::raw::{self, Prepared};
 
 /// The cost model of a replaced function.
@@ -38,7 +40,7 @@ struct SlowFunction {
 }
 
 /// The maximum size of a polygon in a comparison.
-const POLYGON_BYTES_MAX: i32 = 128 << 10;
+pub(crate) const POLYGON_BYTES_MAX: i32 = 128 << 10;
 
 /// How the cost of a call depends on its first two arguments.
 #[derive(Clone, Copy, Debug)]
@@ -65,7 +67,7 @@ const fn geometric(name: &'static CStr) -> SlowFunction {
     slow(name, 2, Growth::SquareOfSum, 1 << 36)
 }
 
-/// `LIKE` and `GLOB` are limited separately: see [`crate::guard::patterns`].
+/// [`like`] and [`regexp`] need no such limit, because they can be interrupted during a call.
 const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     geometric(c"geopoly_overlap"),
     geometric(c"geopoly_within"),
@@ -82,28 +84,11 @@ const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     },
 ];
 
-/// See [`restore_like`].
-const LIKE: [SlowFunction; 2] = [
-    slow(
-        c"like",
-        2,
-        Growth::Product(|_, _| u64::MAX),
-        PRODUCT_MAX.unsigned_abs(),
-    ),
-    slow(
-        c"like",
-        3,
-        Growth::Product(|_, _| u64::MAX),
-        PRODUCT_MAX.unsigned_abs(),
-    ),
-];
-
 /// The per-connection state of a replaced function.
 #[derive(Debug)]
 pub(crate) struct Delegate {
     slow: &'static SlowFunction,
     guard: Arc<Guard>,
-    value_bytes_max: i32,
     /// Created on the first call, because most connections never need it.
     evaluator: Option<Evaluator>,
 }
@@ -150,11 +135,11 @@ impl Delegate {
                 "{name}() would take too long on values of this size: \
                 use shorter values, or compute the result in the application"
             );
-            return Some(Failure::new(ffi::SQLITE_TOOBIG, message));
+            return Some(over_limit(message));
         }
         // Skip the interrupt check for cheap calls.
         let is_over = work > self.slow.work_max >> 10 && self.guard.interrupts();
-        is_over.then(|| Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"))
+        is_over.then(interrupted)
     }
 
     /// Returns the prepared statement `SELECT function(?1, ...)`.
@@ -164,7 +149,7 @@ impl Delegate {
     /// SQLite is out of memory.
     pub(crate) fn statement(&mut self) -> Result<&mut Prepared, Failure> {
         if self.evaluator.is_none() {
-            self.evaluator = Some(Evaluator::new(self.slow, self.value_bytes_max)?);
+            self.evaluator = Some(Evaluator::new(self.slow)?);
         }
         let evaluator = self.evaluator.as_mut();
         Ok(&mut evaluator
@@ -174,9 +159,8 @@ impl Delegate {
 }
 
 impl Evaluator {
-    fn new(slow: &SlowFunction, value_bytes_max: i32) -> Result<Self, Failure> {
+    fn new(slow: &SlowFunction) -> Result<Self, Failure> {
         let connection = Connection::open_in_memory()?;
-        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, value_bytes_max)?;
         let marks = vec!["?"; usize::from(slow.arguments)].join(",");
         let sql = format!("SELECT {}({marks})", slow.name.to_string_lossy());
         let sql = CString::new(sql).expect("function names contain no NUL");
@@ -241,27 +225,17 @@ pub(crate) fn compares_polygons(name: Option<&[u8]>) -> bool {
     names.any(|slow| Some(slow.to_bytes()) == name)
 }
 
-/// Runs `work` with the value size limited to [`POLYGON_BYTES_MAX`]. For a column of a geopoly
-/// table, SQLite calls the table's own overloads and bypasses the replacements.
-pub(crate) fn with_polygons<T>(
-    connection: &Connection,
-    work: impl FnOnce() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let before = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
-    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before.min(POLYGON_BYTES_MAX))?;
-    let done = work();
-    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, before)?;
-    done.map_err(|failure| match failure.code & 0xff {
-        ffi::SQLITE_TOOBIG if failure.message == "string or blob too big" => {
-            let message = format!(
-                "a statement that compares polygons may not use values of more than \
-                 {POLYGON_BYTES_MAX} bytes: use polygons with fewer vertices, and select large \
-                 values in a separate statement"
-            );
-            Failure::new(failure.code, message)
-        }
-        _ => failure,
-    })
+/// The error of a call that exceeds a limit. Its code makes SQLite roll back a write. With
+/// `SQLITE_ERROR`, a write that fails in the expression of an index could stop between two indexes.
+fn over_limit(message: String) -> Failure {
+    if wallaby_mutants::is(Bug::LimitKeepsHalfWrite) {
+        return Failure::new(ffi::SQLITE_ERROR, message);
+    }
+    Failure::new(ffi::SQLITE_TOOBIG, message)
+}
+
+fn interrupted() -> Failure {
+    Failure::new(ffi::SQLITE_INTERRUPT, "interrupted")
 }
 
 /// Installs the replacement functions on a connection.
@@ -271,38 +245,24 @@ pub(crate) fn with_polygons<T>(
 /// SQLite is out of memory.
 pub(crate) fn install(
     connection: &Connection,
-    limits: &Limits,
+    _: &Limits,
     guard: &Arc<Guard>,
 ) -> Result<(), Failure> {
-    raw::install_snippet(connection)?;
-    replace(connection, &SLOW_FUNCTIONS, limits.value_bytes_max, guard)
-}
-
-/// Gives LIKE its default behavior after `PRAGMA case_sensitive_like`. Whatever its value, that
-/// pragma replaces the built-in function for good, with one that is not marked as deterministic.
-/// The connection could then never again load a schema that has LIKE in an index or a generated
-/// column. SQLite uses no index for this replacement.
-pub(crate) fn restore_like(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
-    let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
-    replace(connection, &LIKE, value_bytes_max, guard)
-}
-
-fn replace(
-    connection: &Connection,
-    functions: &'static [SlowFunction],
-    value_bytes_max: i32,
-    guard: &Arc<Guard>,
-) -> Result<(), Failure> {
-    for slow in functions {
+    for slow in &SLOW_FUNCTIONS {
         let delegate = Delegate {
             slow,
             guard: Arc::clone(guard),
-            value_bytes_max,
             evaluator: None,
         };
         raw::install_function(connection, Box::new(delegate))?;
     }
     Ok(())
+}
+
+/// Gives LIKE its default behavior after `PRAGMA case_sensitive_like`.
+pub(crate) fn restore_like(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
+    let guard = Arc::clone(guard);
+    like::install_like(connection, false, move || guard.interrupts())
 }
 
 #[cfg(test)]

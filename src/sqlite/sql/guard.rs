@@ -11,5 +11,6 @@ pub(crate) mod run_time;
 mod schema_timer;
 pub(crate) mod shadow_protection;
 mod time_slices;
+pub(crate) mod value_limit;
 pub mod watchdog;
 pub(crate) mod wide_calls;

@@ -11,6 +11,7 @@ mod callbacks;
 mod capture;
 mod full_text;
 mod table_function;
+mod text_match;
 
 use crate::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -27,7 +28,8 @@ use crate::values::Value;
 pub(crate) use callbacks::install;
 pub(crate) use capture::{start_capture, stop_capture};
 pub(crate) use full_text::install_snippet;
-pub(crate) use table_function::{TableFunction, TableRows};
+pub(crate) use table_function::{Scan, TableFunction, plan_arguments, take_arguments};
+pub(crate) use text_match::{TextMatch, Wildcards};
 
 /// Returns the error of the last call on `database`.
 ///
@@ -121,6 +123,13 @@ impl Prepared {
     /// Returns the steps of full scans since the previous call.
     pub(crate) fn take_scan_steps(&mut self) -> u32 {
         let counter = ffi::SQLITE_STMTSTATUS_FULLSCAN_STEP;
+        // SAFETY: the statement is live.
+        unsafe { ffi::sqlite3_stmt_status(self.statement.as_ptr(), counter, 1) }.cast_unsigned()
+    }
+
+    /// Returns how often SQLite has recompiled the statement since the previous call.
+    pub(crate) fn take_recompilations(&mut self) -> u32 {
+        let counter = ffi::SQLITE_STMTSTATUS_REPREPARE;
         // SAFETY: the statement is live.
         unsafe { ffi::sqlite3_stmt_status(self.statement.as_ptr(), counter, 1) }.cast_unsigned()
     }
@@ -572,6 +581,7 @@ unsafe fn call_function(
 }
 
 /// Binds `arguments` to a statement, and makes its single result value the function's result.
+/// The statement gets the caller's limit on values.
 ///
 /// # Safety
 /// `context` and `arguments` belong to a function call that is still in progress.
@@ -582,6 +592,12 @@ unsafe fn compute(
     is_json: bool,
 ) -> Result<(), Failure> {
     let statement = prepared.statement.as_ptr();
+    // SAFETY: both connections are open, and only this thread uses them.
+    unsafe {
+        let limit = ffi::SQLITE_LIMIT_LENGTH;
+        let bytes_max = ffi::sqlite3_limit(ffi::sqlite3_context_db_handle(context), limit, -1);
+        ffi::sqlite3_limit(ffi::sqlite3_db_handle(statement), limit, bytes_max);
+    }
     for (number, &value) in (1..).zip(arguments) {
         // SAFETY: the statement is live, and the caller guarantees that the value is valid.
         let code = unsafe { ffi::sqlite3_bind_value(statement, number, value) };

@@ -40,7 +40,7 @@ use crate::guard::cancellation::CancelToken;
 use crate::guard::denial::Denial;
 use crate::guard::limits::Limits;
 use crate::guard::pragmas::{self, Flags};
-use crate::guard::wide_calls;
+use crate::guard::value_limit::ValueLimit;
 use crate::raw::{self, Prepared};
 use crate::readers::linear;
 use crate::results::reply::{Outcome, StatementResult};
@@ -115,11 +115,11 @@ pub(crate) struct Executor {
     protection: ProtectionUpdater,
     schema_check: SchemaCheck,
     /// The query that has returned a page, and has more rows.
-    suspended: Option<Prepared>,
+    suspended: Option<(Prepared, ValueLimit)>,
     pub(crate) settings: Settings,
     pub(crate) limits: Limits,
-    /// The limits to restore after a text that runs with adjusted limits.
-    default_limits: Option<Limits>,
+    /// Whether SQLite has recompiled the last statement, perhaps with other functions than before.
+    is_limit_outdated: bool,
     /// The transaction and savepoints that the client opened explicitly.
     pub(crate) transaction: ClientTransaction,
     /// How the open transaction of a session was begun.
@@ -151,8 +151,7 @@ struct SubStatement {
     is_protected: bool,
     /// Whether the statement came from the statement cache.
     is_cached: bool,
-    calls_functions: bool,
-    compares_polygons: bool,
+    value_limit: ValueLimit,
     checks_integrity: bool,
 }
 
@@ -184,7 +183,7 @@ impl Executor {
             guard,
             settings,
             limits,
-            default_limits: None,
+            is_limit_outdated: false,
             transaction: ClientTransaction::default(),
             begin_mode: BeginMode::Deferred,
             in_batch: false,
@@ -218,7 +217,7 @@ impl Executor {
     }
 
     /// Loads the schema if it has been discarded. SQLite would do that by itself, but perhaps under
-    /// the limits of a retry or under `case_sensitive_like`, with which that can fail.
+    /// a lowered limit on values or under `case_sensitive_like`, with which that can fail.
     pub(crate) fn reload_schema(&mut self, connection: &Connection) -> Result<(), Failure> {
         if !std::mem::take(&mut self.control.has_discarded_schema) {
             return Ok(());
@@ -323,7 +322,7 @@ impl Executor {
         }
         self.guard.stop();
         self.guard.set_mode(Mode::Server);
-        let (result, failure) = match self.restore_limits(connection).and(result) {
+        let (result, failure) = match result {
             Ok(output) => (output, None),
             Err(failure) => {
                 let mut failure = self.translate_error(connection, failure, scope.kind);
@@ -341,14 +340,6 @@ impl Executor {
                 .finish(&statement.sql, elapsed, failure.is_some());
         }
         (Outcome { result, elapsed }, failure)
-    }
-
-    fn restore_limits(&mut self, connection: &Connection) -> Result<(), Failure> {
-        let Some(limits) = self.default_limits.take() else {
-            return Ok(());
-        };
-        self.limits = limits;
-        limits.set_all(connection)
     }
 
     /// Replaces a generic SQLite error message with the specific cause, where that is known.
@@ -409,15 +400,14 @@ impl Executor {
                 first_parameter: 0,
                 is_protected: scope.is_transaction || self.has_open_transaction(),
                 is_cached: true,
-                calls_functions: entry.calls_functions,
-                compares_polygons: false,
+                value_limit: entry.value_limit,
                 checks_integrity: false,
             };
             let text = (statement, scope);
             let result = self.run_metered(connection, &mut entry.prepared, single, text, space);
             if entry.prepared.is_suspended() {
-                self.suspended = Some(entry.prepared);
-            } else {
+                self.suspended = Some((entry.prepared, entry.value_limit));
+            } else if !self.is_limit_outdated {
                 self.cache.put(sql, entry);
             }
             result
@@ -477,13 +467,17 @@ impl Executor {
             }
             let mode = prepare_mode(keyword, scope.kind);
             let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
-            let is_first = offset == 0;
+            let (is_first, own_sql) = (offset == 0, sql.get(offset..end).unwrap_or_default());
             offset = end.max(offset + 1);
             let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
-            let single = self.compiled(keyword, is_last, first_parameter, scope);
             if is_last {
                 self.meter.compiled(sql, &self.guard.columns.lock());
             }
+            let single = SubStatement {
+                is_last,
+                first_parameter,
+                ..self.compiled(connection, keyword, own_sql, scope)?
+            };
             self.begin_sub_statement(scope, is_last || prepared.is_none(), count)?;
             self.apply_compiled_pragma(connection, scope)?;
             let Some(mut prepared) = prepared else {
@@ -505,7 +499,7 @@ impl Executor {
                 vacuum::check_auto_vacuum(connection, &prepared.sql())?;
             }
             if prepared.is_suspended() {
-                self.suspended = Some(prepared);
+                self.suspended = Some((prepared, single.value_limit));
             } else if is_first && is_last {
                 self.remember(sql, prepared, single);
             }
@@ -513,24 +507,23 @@ impl Executor {
         Ok(output)
     }
 
-    /// Describes the statement that has just been compiled.
+    /// Describes the statement `sql`, which has just been compiled, as if it were a whole text.
     fn compiled(
         &self,
+        connection: &Connection,
         keyword: Keyword,
-        is_last: bool,
-        first_parameter: usize,
+        sql: &str,
         scope: Scope,
-    ) -> SubStatement {
-        SubStatement {
+    ) -> Result<SubStatement, Failure> {
+        Ok(SubStatement {
             keyword,
-            is_last,
-            first_parameter,
+            is_last: true,
+            first_parameter: 0,
             is_protected: scope.is_transaction || self.has_open_transaction(),
             is_cached: false,
-            calls_functions: self.guard.calls_functions(),
-            compares_polygons: self.guard.compares_polygons(),
             checks_integrity: self.guard.checks_integrity(),
-        }
+            value_limit: ValueLimit::decide(connection, &self.guard, sql, keyword)?,
+        })
     }
 
     /// `count_changes` adds a result column to each write. A cached statement reports its old
@@ -543,16 +536,16 @@ impl Executor {
     fn remember(&mut self, sql: &str, prepared: Prepared, single: SubStatement) {
         let is_reusable = single.keyword.is_cacheable()
             && self.may_use_cache()
-            && !single.compares_polygons
+            && !single.value_limit.is_lowered()
+            && !self.is_limit_outdated
             && !single.checks_integrity
-            && self.default_limits.is_none()
             && !prepared.is_explain();
         if is_reusable {
             let entry = Entry {
                 keyword: single.keyword,
                 prepared,
                 shape: self.meter.running.shape.clone(),
-                calls_functions: single.calls_functions,
+                value_limit: single.value_limit,
             };
             self.cache.put(sql.to_owned(), entry);
         }
@@ -609,8 +602,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Compiles a statement. If it may make a wide call, lowers the limits for the rest of the
-    /// text.
+    /// Compiles a statement, or the one that runs in its place.
     fn compile(
         &mut self,
         connection: &Connection,
@@ -650,17 +642,7 @@ impl Executor {
         {
             *prepared = protection::compile(connection, &self.guard, &terminate(&text)?, 0)?.0;
         }
-        let (prepared, end) = compiled?;
-        let text = &sql.to_bytes()[offset..end];
-        if self.default_limits.is_some()
-            || !wide_calls::are_possible(connection, &self.guard, text, keyword)?
-        {
-            return Ok((prepared, end));
-        }
-        drop(prepared);
-        self.default_limits = Some(self.limits);
-        self.limits = self.limits.for_wide_calls(connection)?;
-        protection::compile(connection, &self.guard, sql, offset)
+        compiled
     }
 
     fn run_single(
@@ -686,8 +668,14 @@ impl Executor {
             self.control.discard_schema(connection)?;
             self.reload_schema(connection)?;
         }
+        if single.value_limit.is_lowered() && !prepared.is_explain() {
+            // The schema may have a definition above the limit.
+            self.control.refresh_schema()?;
+            let limit = single.value_limit;
+            limit.check_literals(connection, &self.guard, &self.limits, &prepared.sql())?;
+        }
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
-        let rows = self.row_format(prepared, single, scope, is_read);
+        let rows = row_format(prepared, single, scope, is_read);
         match atomicity::run(
             self,
             connection,
@@ -702,27 +690,6 @@ impl Executor {
         }
     }
 
-    /// Only a query that runs under the default limits can be suspended.
-    fn row_format(
-        &self,
-        prepared: &Prepared,
-        single: SubStatement,
-        scope: Scope,
-        is_read: bool,
-    ) -> RowFormat {
-        let wants_rows = single.is_last
-            && prepared.column_count() > 0
-            && (scope.kind != RequestKind::Execute || !is_read);
-        let is_query = is_read && single.keyword != Keyword::Pragma;
-        if !wants_rows {
-            RowFormat::Discarded
-        } else if is_query && !single.compares_polygons && self.default_limits.is_none() {
-            scope.rows
-        } else {
-            scope.rows.unpaged()
-        }
-    }
-
     fn written(&self) -> StatementResult {
         let ChangeCounters {
             last_insert_id,
@@ -732,6 +699,20 @@ impl Executor {
             last_insert_id,
             rows_affected,
         }
+    }
+}
+
+/// Only a query can be suspended.
+fn row_format(prepared: &Prepared, single: SubStatement, scope: Scope, is_read: bool) -> RowFormat {
+    let wants_rows = single.is_last
+        && prepared.column_count() > 0
+        && (scope.kind != RequestKind::Execute || !is_read);
+    if !wants_rows {
+        RowFormat::Discarded
+    } else if is_read && single.keyword != Keyword::Pragma {
+        scope.rows
+    } else {
+        scope.rows.unpaged()
     }
 }
 

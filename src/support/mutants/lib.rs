@@ -129,8 +129,8 @@ pub enum Bug {
     ExpiredTransactionRuns,
     /// A write that fails in a way that SQLite has not foreseen keeps the rows that it has changed.
     FailedWriteKept,
-    /// A write runs again with other limits although its first attempt has changed rows.
-    RetryNotUndone,
+    /// A write that exceeds the limit of a function stops between two indexes.
+    LimitKeepsHalfWrite,
     /// The writer keeps a parsed schema that was never committed.
     UncommittedSchemaKept,
     /// A rollback to a savepoint keeps the row changes that were captured since the savepoint.
@@ -236,7 +236,7 @@ impl Bug {
         Self::ConflictNotStored,
         Self::ExpiredTransactionRuns,
         Self::FailedWriteKept,
-        Self::RetryNotUndone,
+        Self::LimitKeepsHalfWrite,
         Self::UncommittedSchemaKept,
         Self::RolledBackRowsPublished,
         Self::RejectedRowsDelivered,
@@ -326,7 +326,7 @@ impl Bug {
             Self::ConflictNotStored => ("cluster", "conflict_is_final"),
             Self::ExpiredTransactionRuns => ("cluster", "forgotten_commit_never_runs_again"),
             Self::FailedWriteKept => ("layers", "failed_write_is_undone_like_in_sqlite"),
-            Self::RetryNotUndone => ("layers", "write_with_long_pattern_applies_once"),
+            Self::LimitKeepsHalfWrite => ("layers", "exceeded_limit_leaves_no_part_of_a_write"),
             Self::UncommittedSchemaKept => ("layers", "schema_that_was_not_committed"),
             Self::RolledBackRowsPublished => ("cluster", "rolled_back_rows_are_not_delivered"),
             Self::RejectedRowsDelivered => ("cluster", "rejected_delta_is_not_delivered"),

@@ -142,11 +142,11 @@ fn values_patterns_depths_and_arguments_are_bounded() {
             ),
             (
                 "SELECT 'a' LIKE replace(hex(zeroblob(25001)), '0', '%')".to_owned(),
-                &["would take too long"],
+                &["pattern too complex"],
             ),
             (
                 "SELECT 'a' GLOB replace(hex(zeroblob(25001)), '0', '*')".to_owned(),
-                &["would take too long"],
+                &["pattern too complex"],
             ),
             (nested("(", ")", 5000), too_deep),
             (nested("- ", "", 5000), too_deep),
@@ -179,8 +179,7 @@ fn values_patterns_depths_and_arguments_are_bounded() {
         ] {
             assert_fails(&mut fixture, &sql, expected);
         }
-        // These are at SQLite's limits and must succeed. Pattern matching is recursive and needs
-        // stack.
+        // These are at SQLite's limits and must succeed.
         let texts = "replace(hex(zeroblob(24990)), '00', 'a') LIKE replace(hex(zeroblob(24990)), '00', '%a')";
         for sql in [
             format!("SELECT {texts}"),
@@ -256,73 +255,6 @@ fn uninterruptible_functions_reject_large_inputs() {
         ] {
             assert_fails(&mut fixture, &sql, &[&long(name)]);
         }
-    });
-}
-
-/// Values of every storage class, including text that is not valid UTF-8.
-const VALUES: [&str; 22] = [
-    "NULL",
-    "''",
-    "x''",
-    "0",
-    "-12",
-    "1.5",
-    "1e300",
-    "'a'",
-    "'abcabc'",
-    "'  abc  '",
-    "x'616263'",
-    "x'00ff61'",
-    "'\u{e4}\u{f6}\u{20ac}\u{1f600}a'",
-    "'\u{20ac}'",
-    "CAST(x'80616280' AS TEXT)",
-    "CAST(x'c3' AS TEXT)",
-    "CAST(x'610062' AS TEXT)",
-    "'4142 43'",
-    "'{\"a\":1,\"b\":{\"c\":2}}'",
-    "'{\"a\":null,\"b\":{\"d\":[]}}'",
-    "'['",
-    "'7'",
-];
-
-#[test]
-fn overridden_functions_match_sqlite() {
-    isolated(|| {
-        let fixture = Fixture::new(Limits::default());
-        let oracle = Connection::open_in_memory().unwrap();
-        // Compare the type, the bytes, and whether the result has the JSON subtype.
-        let shown = |connection: &Connection, call: &str| {
-            let sql = format!("SELECT typeof({call}), hex({call}), quote(json_array({call}))");
-            let row = connection.query_row(&sql, [], |row| {
-                Ok([row.get::<_, String>(0)?, row.get(1)?, row.get(2)?])
-            });
-            row.map_err(|error| error.to_string().replace(&sql, ""))
-        };
-        let mut count = 0;
-        let two = [
-            "instr",
-            "trim",
-            "ltrim",
-            "rtrim",
-            "unhex",
-            "json_patch",
-            "jsonb_patch",
-        ];
-        for first in VALUES {
-            for second in VALUES {
-                let mut calls: Vec<String> = two
-                    .iter()
-                    .map(|name| format!("{name}({first}, {second})"))
-                    .collect();
-                calls.extend(VALUES.map(|third| format!("replace({first}, {second}, {third})")));
-                for call in calls {
-                    let (ours, theirs) = (shown(&fixture.connection, &call), shown(&oracle, &call));
-                    assert_eq!(ours, theirs, "{call}");
-                    count += 1;
-                }
-            }
-        }
-        println!("{count} calls compared");
     });
 }
 

@@ -1,13 +1,15 @@
 //! FTS5's `snippet()`, in time that is linear in the document.
 //!
 //! SQLite's own version compares every match of a row with every other, and cannot be interrupted.
-//! FTS5 offers no way to call it after a check. This one gives the same results, but considers only
-//! the first [`MATCHES_MAX`] matches of a row.
+//! FTS5 offers no way to call it after a check. This one gives the same results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-pub(crate) const MATCHES_MAX: i32 = 10_000;
+/// The memory for each match of a row while its snippet is chosen.
+pub(crate) const MATCH_BYTES: u64 = 128;
+/// The matches that are scored between two checks for an interrupt.
+const CHECK_INTERVAL: usize = 256;
 const TOKENS_MAX: i64 = 64;
 
 /// An occurrence of one of the query's phrases, which covers the tokens from `first` to `last`.
@@ -23,6 +25,8 @@ pub(crate) struct Match {
 pub(crate) trait Row {
     /// The matches, by column and position.
     fn matches(&self) -> Result<Vec<Match>, i32>;
+    /// Fails if the statement must stop.
+    fn check_interrupt(&self) -> Result<(), i32>;
     fn text(&self, column: i32) -> Result<Option<&[u8]>, i32>;
     fn token_count(&self, column: i32) -> Result<i64, i32>;
     /// Passes the position of each token, and its place in the text.
@@ -164,7 +168,10 @@ fn candidates(row: &impl Row, matches: &[Match], width: i64) -> Result<Vec<(usiz
     };
     let mut found = Vec::new();
     let mut scored = None;
-    for (first, sentence) in sentences {
+    for (count_scored, (first, sentence)) in sentences.into_iter().enumerate() {
+        if count_scored % CHECK_INTERVAL == CHECK_INTERVAL - 1 {
+            row.check_interrupt()?;
+        }
         let inside = window(first);
         let covered = inside.last().map_or(0, |last| last.last + 1 - first);
         found.push((
@@ -213,7 +220,7 @@ mod tests {
             let connections = [false, true].map(|is_replaced| {
                 let connection = Connection::open_in_memory().unwrap();
                 if is_replaced {
-                    crate::raw::install_snippet(&connection).unwrap();
+                    crate::raw::install_snippet(&connection, Box::new(|| false)).unwrap();
                 }
                 connection
                     .execute_batch(&format!(

@@ -176,39 +176,12 @@ fn consecutive_slow_calls_time_out() {
 }
 
 #[test]
-fn long_patterns_limit_value_size_and_retry_atomically() {
-    let client = Client::new();
-    let pattern = |bytes: usize| Value::Text([&b"%"[..], &b"a".repeat(bytes), b"b"].concat());
-    let value = |bytes: usize| Value::Text(b"a".repeat(bytes));
-    let no = |result: Option<StatementResult>| {
-        let Some(StatementResult::Rows(rows)) = result else {
-            return false;
-        };
-        rows.values == [[Value::Integer(0)]]
-    };
-    for operator in ["LIKE", "GLOB"] {
-        let sql = format!("SELECT ?1 {operator} ?2");
-        assert!(no(client.execute(&sql, vec![value(4 << 20), pattern(8)])));
-        assert!(no(client.execute(&sql, vec![value(1000), pattern(1900)])));
-        let rejected = client.execute(&sql, vec![value(4 << 20), pattern(1900)]);
-        let Some(StatementResult::Failed(StepError { message, .. })) = rejected else {
-            panic!("{rejected:?}");
-        };
-        assert!(message.contains("use a pattern of at most"), "{message}");
-    }
-    let _ = client.execute("CREATE TABLE t(n, s)", Vec::new());
-    let _ = client.execute("INSERT INTO t VALUES(1, '%'), (1, ?)", vec![pattern(500)]);
-    let raised = client.execute("UPDATE t SET n = n + 1 WHERE 'x' LIKE s OR n", Vec::new());
-    let written = StatementResult::Written {
-        last_insert_id: 2,
-        rows_affected: 2,
-    };
-    assert_eq!(raised, Some(written));
-    let Some(StatementResult::Rows(rows)) = client.execute("SELECT sum(n) FROM t", Vec::new())
-    else {
-        panic!("rows expected");
-    };
-    assert_eq!(rows.values, [[Value::Integer(4)]]);
+fn slow_pattern_times_out() {
+    let text = Value::Text(b"a".repeat(4 * LONG));
+    let pattern = Value::Text([&b"%"[..], &b"a".repeat(40_000), b"b"].concat());
+    let result = Client::new().execute("SELECT ?1 LIKE ?2", vec![text, pattern]);
+    let timeout = StepError::new(ErrorCode::CANCELLED, "query timeout");
+    assert_eq!(result, Some(StatementResult::Failed(timeout)));
 }
 
 #[test]

@@ -8,26 +8,27 @@ use rusqlite::{Connection, ffi};
 use crate::failure::Failure;
 use crate::functions::can_be_wide;
 use crate::guard::authorizer::Guard;
-use crate::guard::limits::ARGUMENTS_MAX;
 use crate::schema::strings;
 use crate::text::tokens::{Keyword, Token, Tokens};
+
+/// A call with more arguments can be wide.
+pub(crate) const ARGUMENTS_MAX: i32 = 127;
 
 /// Whether the statement `sql`, which has just been compiled, may make a wide call.
 /// Fails for a definition that [`check_definition`] rejects.
 pub(crate) fn are_possible(
     connection: &Connection,
     guard: &Guard,
-    sql: &[u8],
+    sql: &str,
     keyword: Keyword,
 ) -> Result<bool, Failure> {
     if !guard.calls_functions() && keyword != Keyword::Define {
         return Ok(false);
     }
-    let sql = String::from_utf8_lossy(sql);
     if keyword == Keyword::Define {
-        check_definition(&sql)?;
+        check_definition(sql)?;
     }
-    if has_wide_call(&sql) {
+    if has_wide_call(sql) {
         return Ok(true);
     }
     if !guard.may_hide_wide_call() {

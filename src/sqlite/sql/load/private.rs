@@ -16,7 +16,7 @@ use crate::functions::builtins;
 use crate::functions::extensions::Extensions;
 use crate::guard::authorizer::Guard;
 use crate::guard::limits::Limits;
-use crate::guard::patterns::VALUE_BYTES_MAX;
+use crate::guard::value_limit::VALUE_BYTES_MAX;
 use crate::guard::watchdog;
 use wallaby_pages::Error;
 
@@ -98,7 +98,7 @@ pub(crate) fn configure(
     }
     let deadline = Instant::now() + timeout;
     restrict(&mut connection, move || Instant::now() >= deadline)?;
-    let limited = Limits::default().set(&connection);
+    let limited = Limits::default().set_all(&connection);
     let ready = limited.and_then(|()| extensions.load(&connection));
     ready.map_err(|failure| Error::ConnectionSetup(failure.message))?;
     // Allow values of any size, because no other request waits for this connection.
@@ -117,11 +117,7 @@ pub(crate) fn restrict(
     is_over: impl Fn() -> bool + Clone + Send + 'static,
 ) -> rusqlite::Result<()> {
     let is_over = move || is_over() || watchdog::interrupts();
-    let limits = Limits {
-        value_bytes_max: VALUE_BYTES_MAX,
-        ..Limits::default()
-    };
-    functions::install(connection, &limits, &Guard::new(Arc::default()))?;
+    functions::install(connection, &Limits::default(), &Guard::new(Arc::default()))?;
     builtins::install(connection, is_over.clone())?;
     connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_over))
 }

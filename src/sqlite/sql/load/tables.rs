@@ -8,13 +8,12 @@ use crate::dump::{self, Object, Sink};
 use crate::failure::Failure;
 use crate::functions::extensions::Extensions;
 use crate::guard::authorizer::Mode;
-use crate::guard::patterns::Lengths;
+use crate::guard::value_limit::ValueLimit;
 use crate::load::validate::{ValidationError, from_database_error};
 use crate::raw::Prepared;
 use crate::schema::{each_row, identifier, prepare};
 use crate::statement::Executor;
 use crate::statement::control::ParsedSchema;
-use crate::text::tokens;
 
 /// Selected tables of a SQLite file that passed [`validate`](crate::validate()).
 #[derive(Debug)]
@@ -61,7 +60,6 @@ impl Tables {
         let mut target = Target {
             connection,
             executor,
-            has_patterns: false,
         };
         let mut existing = Object::all(connection)?;
         existing.retain(|object| object.is_user_table() && self.includes(object));
@@ -123,37 +121,6 @@ pub(crate) fn check_names(objects: &[Object], names: &[String]) -> Result<(), Va
 struct Target<'a> {
     connection: &'a Connection,
     executor: &'a mut Executor,
-    /// Whether a definition that has been copied may use LIKE or GLOB.
-    has_patterns: bool,
-}
-
-impl Target<'_> {
-    /// Calls `run` for the statement `sql`, and again for each limit that it may exceed.
-    fn attempt(
-        &mut self,
-        sql: &str,
-        is_definition: bool,
-        mut run: impl FnMut() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let connection = self.connection;
-        let executor = &mut *self.executor;
-        let limits = executor.limits;
-        let mut lengths = Lengths::standard(&limits);
-        executor.control.open_savepoint()?;
-        loop {
-            // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
-            executor.guard.set_running(Mode::Write);
-            let Err(failure) = lengths.apply(connection, &limits, &mut run) else {
-                return executor.control.release_savepoint();
-            };
-            lengths = lengths.after(&limits, failure, sql, || is_definition)?;
-            if is_definition {
-                executor.control.parsed_schema = ParsedSchema::Changed;
-            }
-            executor.control.restart_statement(connection)?;
-            executor.reload_schema(connection)?;
-        }
-    }
 }
 
 impl Sink for Target<'_> {
@@ -161,13 +128,12 @@ impl Sink for Target<'_> {
     const IS_LIVE: bool = true;
 
     fn statement(&mut self, sql: &[u8]) -> Result<(), Failure> {
-        let connection = self.connection;
-        let run = || each_row(connection, sql, |_| Ok(()));
-        let sql = String::from_utf8_lossy(sql);
-        self.has_patterns |= tokens::has_pattern(&sql);
-        self.attempt(&sql, true, run)?;
-        self.executor.control.parsed_schema = ParsedSchema::Changed;
-        Ok(())
+        let control = &mut self.executor.control;
+        control.parsed_schema = ParsedSchema::Changed;
+        // The file's schema is untrusted client SQL. In this mode, it can write shadow tables.
+        self.executor.guard.set_running(Mode::Write);
+        each_row(self.connection, sql, |_| Ok::<_, Failure>(()))?;
+        control.sync_virtual_tables()
     }
 
     fn rows(&mut self, insert: &[u8], mut rows: Prepared) -> Result<(), Failure> {
@@ -176,18 +142,14 @@ impl Sink for Target<'_> {
         let mut insert = prepare(self.connection, [insert, values.as_bytes()].concat())?;
         let limits = self.executor.limits;
         while rows.step()? {
-            let mut copy = || {
+            let copy = || {
                 let bound = (0..rows.column_count())
                     .try_for_each(|column| insert.bind(column + 1, &rows.value(column)));
                 let inserted = bound.and_then(|()| insert.step());
                 insert.reset();
                 inserted.map(drop)
             };
-            if self.has_patterns {
-                self.attempt("", false, copy)?;
-            } else {
-                Lengths::for_copying(&limits).apply(self.connection, &limits, &mut copy)?;
-            }
+            ValueLimit::Copying.apply(self.connection, &limits, copy)?;
         }
         Ok(())
     }

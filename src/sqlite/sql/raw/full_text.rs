@@ -9,10 +9,16 @@ use wallaby_pages::{HeapCharge, catch_callback_panic};
 
 use super::{Prepared, UTF8, bytes_of, call_function, text_of};
 use crate::failure::Failure;
-use crate::functions::snippet::{MATCHES_MAX, Match, Row, Snippet};
+use crate::functions::snippet::{MATCH_BYTES, Match, Row, Snippet};
+
+/// Returns whether the running statement must stop.
+type IsInterrupted = Box<dyn Fn() -> bool + Send>;
 
 /// Replaces the built-in `snippet()` for FTS5 tables.
-pub(crate) fn install_snippet(connection: &Connection) -> Result<(), Failure> {
+pub(crate) fn install_snippet(
+    connection: &Connection,
+    is_interrupted: IsInterrupted,
+) -> Result<(), Failure> {
     let mut api = ptr::null_mut::<ffi::fts5_api>();
     // Only the function `fts5` reveals the API. A SELECT would first read the schema, which may be
     // malformed. This statement calls the function, and then fails because the file name is NULL.
@@ -20,6 +26,7 @@ pub(crate) fn install_snippet(connection: &Connection) -> Result<(), Failure> {
         .0
         .expect("the SQL is not blank");
     // SAFETY: `api` outlives the statement, which stores in it a pointer that the connection owns.
+    // FTS5 owns the box if the call succeeds, and then calls `release` once.
     let code = unsafe {
         ffi::sqlite3_bind_pointer(
             call.statement.as_ptr(),
@@ -37,15 +44,22 @@ pub(crate) fn install_snippet(connection: &Connection) -> Result<(), Failure> {
             .as_ref()
             .and_then(|api| api.xCreateFunction)
             .expect(COMPLETE);
-        create(
-            api,
-            c"snippet".as_ptr(),
-            ptr::null_mut(),
-            Some(snippet),
-            None,
-        )
+        let user_data = Box::into_raw(Box::new(is_interrupted)).cast();
+        let name = c"snippet".as_ptr();
+        let code = create(api, name, user_data, Some(snippet), Some(release));
+        if code != ffi::SQLITE_OK {
+            release(user_data);
+        }
+        code
     };
     check(code).map_err(failure)
+}
+
+unsafe extern "C" fn release(user_data: *mut c_void) {
+    catch_callback_panic((), || {
+        // SAFETY: the pointer came from `Box::into_raw` above, and is released once.
+        drop(unsafe { Box::from_raw(user_data.cast::<IsInterrupted>()) });
+    });
 }
 
 unsafe extern "C" fn snippet(
@@ -78,6 +92,9 @@ unsafe extern "C" fn snippet(
                 tokens: ffi::sqlite3_value_int64(tokens),
             };
             let row = Cursor(&*api, cursor);
+            let count = row.match_count().map_err(failure)?;
+            let bytes = u64::from(count.unsigned_abs()) * MATCH_BYTES;
+            let _charge = HeapCharge::new(bytes).ok_or_else(|| failure(ffi::SQLITE_NOMEM))?;
             if let Some(pieces) = call.extract(&row).map_err(failure)? {
                 let bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
                 let _charge = HeapCharge::new(bytes).ok_or_else(|| failure(ffi::SQLITE_NOMEM))?;
@@ -101,11 +118,26 @@ struct Cursor<'a>(&'a ffi::Fts5ExtensionApi, *mut ffi::Fts5Context);
 /// The position of the next token, and the receiver of the tokens.
 type Visitor<'a> = (i64, &'a mut dyn FnMut(i64, Range<usize>));
 
-impl Row for Cursor<'_> {
-    fn matches(&self) -> Result<Vec<Match>, c_int> {
+impl Cursor<'_> {
+    fn match_count(&self) -> Result<c_int, c_int> {
         let mut count = 0;
         // SAFETY: see `Cursor`. The output is a local.
         check(unsafe { self.0.xInstCount.expect(COMPLETE)(self.1, &raw mut count) })?;
+        Ok(count)
+    }
+}
+
+impl Row for Cursor<'_> {
+    fn check_interrupt(&self) -> Result<(), c_int> {
+        // SAFETY: see `Cursor`. The user data is that of `install_snippet`.
+        let is_interrupted =
+            unsafe { &*self.0.xUserData.expect(COMPLETE)(self.1).cast::<IsInterrupted>() };
+        (!is_interrupted())
+            .then_some(())
+            .ok_or(ffi::SQLITE_INTERRUPT)
+    }
+
+    fn matches(&self) -> Result<Vec<Match>, c_int> {
         let read = |index| {
             let [mut phrase, mut column, mut first] = [0; 3];
             // SAFETY: as above.
@@ -127,7 +159,7 @@ impl Row for Cursor<'_> {
                 last: first + i64::from(length) - 1,
             })
         };
-        let mut matches = (0..count.min(MATCHES_MAX))
+        let mut matches = (0..self.match_count()?)
             .map(read)
             .collect::<Result<Vec<_>, c_int>>()?;
         // The index of an uploaded file may be corrupt.

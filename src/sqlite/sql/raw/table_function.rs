@@ -15,15 +15,33 @@ use crate::failure::Failure;
 use crate::values::Value;
 
 /// Returns the next value of the result column, which is also the rowid if it is an integer.
-pub(crate) type TableRows = Box<dyn FnMut() -> Result<Option<Value>, Failure>>;
-type Call = fn(&Connection, [Option<ValueRef<'_>>; 3]) -> Result<TableRows, Failure>;
+type Rows = Box<dyn FnMut() -> Result<Option<Value>, Failure>>;
+
+/// The result of one call.
+pub(crate) struct Scan {
+    /// The values of the hidden columns.
+    pub(crate) arguments: [Value; 3],
+    pub(crate) rows: Rows,
+}
+
+impl Scan {
+    pub(crate) fn empty() -> Self {
+        Self {
+            arguments: [const { Value::Null }; 3],
+            rows: Box::new(|| Ok(None)),
+        }
+    }
+}
 
 #[derive(Clone, Copy)]
 pub(crate) struct TableFunction {
     pub(crate) name: &'static str,
-    /// Declares the result, and then each argument as a hidden column, which reads as NULL.
+    /// Declares the result, and then each argument as a hidden column.
     pub(crate) declaration: &'static CStr,
-    pub(crate) call: Call,
+    /// Returns the number of a plan, or `None` if the usable constraints allow none.
+    pub(crate) plan: fn(&mut IndexInfo) -> Result<Option<c_int>, Failure>,
+    /// Receives the number of the plan, and the values of the constraints that it uses.
+    pub(crate) call: fn(&Connection, c_int, &[ValueRef<'_>]) -> Result<Scan, Failure>,
 }
 
 impl TableFunction {
@@ -33,12 +51,46 @@ impl TableFunction {
     }
 }
 
+/// Requests the values of the arguments. Returns a bit for each argument that is given, or `None`
+/// if one depends on a table that comes later in the join.
+pub(crate) fn plan_arguments(plan: &mut IndexInfo) -> Option<c_int> {
+    let mut given: c_int = 0;
+    for argument in 0..3 {
+        let equalities = plan.constraints().enumerate().filter(|(_, constraint)| {
+            constraint.column() == argument + 1
+                && constraint.operator() == IndexConstraintOp::SQLITE_INDEX_CONSTRAINT_EQ
+        });
+        match equalities
+            .map(|(position, constraint)| (constraint.is_usable(), position))
+            .max()
+        {
+            None => {}
+            Some((false, _)) => return None,
+            Some((true, position)) => {
+                given |= 1 << argument;
+                let mut usage = plan.constraint_usage(position);
+                usage.set_argv_index(given.count_ones().cast_signed());
+                usage.set_omit(true);
+            }
+        }
+    }
+    Some(given)
+}
+
+/// Takes from `values` those that [`plan_arguments`] has requested.
+pub(crate) fn take_arguments<'v>(
+    given: c_int,
+    values: &mut &[ValueRef<'v>],
+) -> [Option<ValueRef<'v>>; 3] {
+    [1, 2, 4].map(|bit| (given & bit != 0).then(|| values.split_off_first().copied())?)
+}
+
 #[repr(C)]
 struct Table {
     base: ffi::sqlite3_vtab,
     /// Does not own its handle.
     connection: Connection,
-    call: Call,
+    function: TableFunction,
 }
 
 // SAFETY: only SQLite follows the pointers in `base`, on the thread that uses the connection.
@@ -63,45 +115,22 @@ unsafe impl VTab for Table {
             base: ffi::sqlite3_vtab::default(),
             // SAFETY: SQLite disconnects the table before it closes the connection.
             connection: unsafe { Connection::from_handle(database.handle()) }?,
-            call: function.call,
+            function: *function,
         };
         Ok((function.declaration.into(), table))
     }
 
-    /// The plan's number has a bit for each argument that is given.
     fn best_index(&self, plan: &mut IndexInfo) -> rusqlite::Result<bool> {
-        let mut given: c_int = 0;
-        for argument in 0..3 {
-            let equalities = plan.constraints().enumerate().filter(|(_, constraint)| {
-                constraint.column() == argument + 1
-                    && constraint.operator() == IndexConstraintOp::SQLITE_INDEX_CONSTRAINT_EQ
-            });
-            match equalities
-                .map(|(position, constraint)| (constraint.is_usable(), position))
-                .max()
-            {
-                None => {}
-                Some((false, _)) => return Ok(false),
-                Some((true, position)) => {
-                    given |= 1 << argument;
-                    let mut usage = plan.constraint_usage(position);
-                    usage.set_argv_index(given.count_ones().cast_signed());
-                    usage.set_omit(true);
-                }
-            }
-        }
-        plan.set_idx_num(given);
-        // A high cost for few rows makes the function the outer loop of a join, so it runs once.
-        plan.set_estimated_cost(1e9);
-        plan.set_estimated_rows(10);
-        Ok(true)
+        let number = contain_panic(|| (self.function.plan)(plan))?;
+        plan.set_idx_num(number.unwrap_or(0));
+        Ok(number.is_some())
     }
 
     fn open(&self) -> rusqlite::Result<Cursor<'_>> {
         Ok(Cursor {
             base: ffi::sqlite3_vtab_cursor::default(),
             table: self,
-            rows: Box::new(|| Ok(None)),
+            scan: Scan::empty(),
             value: None,
             position: 0,
         })
@@ -112,7 +141,7 @@ unsafe impl VTab for Table {
 struct Cursor<'table> {
     base: ffi::sqlite3_vtab_cursor,
     table: &'table Table,
-    rows: TableRows,
+    scan: Scan,
     value: Option<Value>,
     position: i64,
 }
@@ -121,14 +150,13 @@ struct Cursor<'table> {
 unsafe impl VTabCursor for Cursor<'_> {
     fn filter(
         &mut self,
-        given: c_int,
+        plan: c_int,
         _: Option<&CStr>,
         values: &Filters<'_>,
     ) -> rusqlite::Result<()> {
-        self.rows = contain_panic(|| {
-            let mut values = values.iter();
-            let arguments = [1, 2, 4].map(|bit| (given & bit != 0).then(|| values.next())?);
-            (self.table.call)(&self.table.connection, arguments)
+        self.scan = contain_panic(|| {
+            let values = Vec::from_iter(values.iter());
+            (self.table.function.call)(&self.table.connection, plan, &values)
         })?;
         self.position = 0;
         self.next()
@@ -136,7 +164,7 @@ unsafe impl VTabCursor for Cursor<'_> {
 
     fn next(&mut self) -> rusqlite::Result<()> {
         self.position += 1;
-        self.value = contain_panic(&mut self.rows)?;
+        self.value = contain_panic(&mut self.scan.rows)?;
         Ok(())
     }
 
@@ -145,7 +173,11 @@ unsafe impl VTabCursor for Cursor<'_> {
     }
 
     fn column(&self, context: &mut Context, column: c_int) -> rusqlite::Result<()> {
-        context.set_result(match self.value.as_ref().filter(|_| column == 0) {
+        let value = match usize::try_from(column - 1) {
+            Ok(argument) => self.scan.arguments.get(argument),
+            Err(_) => self.value.as_ref(),
+        };
+        context.set_result(match value {
             None | Some(Value::Null) => ValueRef::Null,
             Some(Value::Integer(integer)) => ValueRef::Integer(*integer),
             Some(Value::Real(real)) => ValueRef::Real(*real),

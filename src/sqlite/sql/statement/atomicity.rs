@@ -6,27 +6,27 @@
 //!
 //! 1. Outside a client's transaction, a failed write is undone, unless it has failed an ordinary
 //!    constraint. Inside a client's transaction, a failed write keeps the rows that SQLite keeps.
-//!    If it has a savepoint there and exceeds a size limit, it is undone too.
-//! 2. No write runs again with [other limits](Lengths) before its failed attempt has been undone.
+//! 2. No limit of Wallaby leaves a part of a write. Each fails with `SQLITE_TOOBIG`, `SQLITE_FULL`,
+//!    `SQLITE_NOMEM` or `SQLITE_INTERRUPT`, after which SQLite itself rolls back the statement, or
+//!    else the transaction. Only a result is found too large afterwards, and has a savepoint.
 
 use std::ffi::CString;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use rusqlite::{Connection, ffi};
+use rusqlite::Connection;
 use wallaby_mutants::Bug;
 
 use super::{Executor, Scope, SubStatement, prepare_mode, run_mode};
 use crate::failure::{Failure, RESULT_TOO_LARGE};
-use crate::functions;
 use crate::guard::authorizer::Mode;
-use crate::guard::patterns::{self, Lengths};
+use crate::guard::value_limit::ValueLimit;
 use crate::raw::Prepared;
 use crate::results::reply::StatementResult;
 use crate::results::result_rows::{self, RowFormat};
 use crate::results::result_space::ResultSpace;
 use crate::statement::control::ParsedSchema;
-use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
+use crate::statement::counters::ChangeCounters;
 use crate::statement::parameters;
 use crate::text::tokens::Keyword;
 use crate::values::Statement;
@@ -91,7 +91,7 @@ pub(super) fn run(
     }
     let before = run.executor.counters.current();
     let total_changes = connection.total_changes();
-    let result = run.attempts(undo, rows, space);
+    let result = run.execute(rows, space);
     // If this statement has not set the connection's counters, they still hold the values of
     // another request, or of work that was rolled back.
     let has_set_counters = match single.keyword {
@@ -123,7 +123,7 @@ impl Run<'_> {
         bound.inspect_err(|_| self.prepared.reset())
     }
 
-    /// Returns whether the statement still compiles. The guard then knows if it calls functions.
+    /// Returns whether the statement still compiles.
     fn compiles(&self) -> bool {
         let mode = prepare_mode(self.single.keyword, self.scope.kind);
         self.executor.guard.set_mode(mode);
@@ -131,13 +131,11 @@ impl Run<'_> {
         text.is_ok_and(|text| Prepared::new(self.connection, &text, 0).is_ok())
     }
 
-    /// Whether the statement is a write that needs only one attempt. It calls no function and
-    /// cannot evaluate LIKE or GLOB, so it can run with the highest limit on values from the start.
+    /// Whether the statement changes rows without calling a function, and so rarely fails.
     fn only_copies(&self) -> bool {
         self.single.keyword.may_change_rows()
             && !self.executor.was_read
-            && !self.single.calls_functions
-            && !self.executor.protection.has_patterns()
+            && self.single.value_limit == ValueLimit::Copying
     }
 
     fn checks_foreign_keys(&self) -> bool {
@@ -173,54 +171,8 @@ impl Run<'_> {
         }
     }
 
-    /// Runs the statement until it succeeds, or no other limits can help.
-    fn attempts(
+    fn execute(
         &mut self,
-        undo: Undo,
-        mut rows: RowFormat,
-        space: &mut ResultSpace,
-    ) -> Result<StatementResult, Failure> {
-        let limits = self.executor.limits;
-        if self.only_copies() {
-            return self.attempt(Lengths::for_copying(&limits), rows, space);
-        }
-        let connection = self.connection;
-        let bytes_before = space.bytes_left;
-        let counts = self.executor.guard.visible_changes(Changes::of(connection));
-        let mut lengths = Lengths::standard(&limits);
-        let mut result = self.attempt(lengths, rows, space);
-        while let Err(failure) = result {
-            let calls_functions = || !self.compiles() || self.executor.guard.calls_functions();
-            // A table-valued pragma, which ALTER TABLE also uses, hides the cause of its error.
-            let is_opaque = self.single.checks_integrity && failure.message == "SQL logic error";
-            lengths = match lengths.with_longer_patterns(&limits) {
-                Some(next) if is_opaque => next,
-                _ => lengths.after(&limits, failure, &self.statement.sql, calls_functions)?,
-            };
-            if undo == Undo::Savepoint && !wallaby_mutants::is(Bug::RetryNotUndone) {
-                self.executor.control.restart_statement(connection)?;
-                self.executor.reload_schema(connection)?;
-            }
-            self.executor.schema_check.has_used_longer_values |=
-                lengths == Lengths::without_patterns(&limits);
-            space.bytes_left = bytes_before;
-            // Later pages would not run under the adjusted limits.
-            rows = rows.unpaged();
-            self.bind()?;
-            // `changes()` and `total_changes()` must not show the failed attempt.
-            let changes = SessionChanges::new(counts, connection);
-            self.executor.guard.set_session_changes(Some(changes));
-            result = self.attempt(lengths, rows, space);
-            if !self.scope.rows.is_session() {
-                self.executor.guard.set_session_changes(None);
-            }
-        }
-        result
-    }
-
-    fn attempt(
-        &mut self,
-        lengths: Lengths,
         rows: RowFormat,
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
@@ -228,14 +180,13 @@ impl Run<'_> {
         let mode = run_mode(self.single.keyword, self.scope.kind);
         self.executor.guard.set_running(mode);
         self.executor.counters.publish(connection);
-        let mut run = || result_rows::run(self.prepared, rows, space);
-        let result = lengths.apply(connection, &self.executor.limits, || {
-            if self.single.compares_polygons {
-                functions::with_polygons(connection, run)
-            } else {
-                run()
-            }
+        let limit = self.single.value_limit;
+        let result = limit.apply(connection, &self.executor.limits, || {
+            result_rows::run(self.prepared, rows, space)
         });
+        let guard = &self.executor.guard;
+        self.executor.is_limit_outdated = self.prepared.take_recompilations() > 0
+            && (ValueLimit::reported(guard) != limit || guard.may_hide_wide_call());
         if result.is_err() || !self.prepared.is_suspended() {
             self.prepared.reset();
         }
@@ -249,8 +200,7 @@ impl Run<'_> {
     /// Whether the changes of the statement must be taken back after `failure`.
     fn must_undo(&self, failure: &Failure) -> bool {
         if self.single.is_protected || wallaby_mutants::is(Bug::FailedWriteKept) {
-            matches!(failure.code, RESULT_TOO_LARGE | ffi::SQLITE_TOOBIG)
-                || patterns::is_pattern_too_long(failure)
+            failure.code == RESULT_TOO_LARGE
         } else {
             !(self.single.keyword.may_change_rows() && failure.is_ordinary_constraint())
         }

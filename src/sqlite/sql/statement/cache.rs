@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use crate::guard::value_limit::ValueLimit;
 use crate::raw::Prepared;
 use crate::statistics::meter::Shape;
 use crate::text::tokens::Keyword;
@@ -32,8 +33,7 @@ pub(crate) struct Entry {
     pub(crate) prepared: Prepared,
     /// The normalized text.
     pub(crate) shape: Option<Shape>,
-    /// See [`Guard::calls_functions`](crate::guard::authorizer::Guard::calls_functions).
-    pub(crate) calls_functions: bool,
+    pub(crate) value_limit: ValueLimit,
 }
 
 impl StatementCache {

@@ -114,19 +114,16 @@ impl Executor {
         if is_checked {
             self.control.open_savepoint()?;
         }
-        self.schema_check.has_used_longer_values = false;
         let result = self.run_captured(connection, prepared, single, text, space);
-        self.protection.note_definition(single.keyword, &sql);
+        self.protection.note_definition(single.keyword);
         let has_changed =
             result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
         self.schema_check.is_due |= has_changed && !is_create;
         if is_checked && !connection.is_autocommit() {
             let mut checked = Ok(());
-            if has_changed && self.schema_check.has_used_longer_values {
-                checked = schema_check::load(connection, &mut self.control);
-            }
             if has_changed {
-                checked = checked.and_then(|()| check_growth(connection, &sql));
+                checked = schema_check::check_lengths(connection, &self.limits)
+                    .and_then(|()| check_growth(connection, &sql));
             }
             if single.keyword == Keyword::DefineVirtual {
                 checked = checked.and_then(|()| self.control.sync_virtual_tables());

@@ -194,12 +194,6 @@ impl Control {
         if self.parsed_schema == ParsedSchema::Reloaded {
             self.parsed_schema = ParsedSchema::Changed;
         }
-        self.restart_statement(connection)
-    }
-
-    /// Like [`Self::rollback_to_savepoint`], if the savepoint encloses only the running statement.
-    /// A reloaded schema then stays, because loading it for each of many rows would be slow.
-    pub(crate) fn restart_statement(&mut self, connection: &Connection) -> Result<(), Failure> {
         let guard = &self.guard;
         let undone = guard.heap.charge(|| run(guard, &mut self.rollback_to));
         undone.inspect_err(|_| self.abort())?;

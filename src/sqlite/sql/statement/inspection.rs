@@ -55,10 +55,7 @@ pub(crate) fn describe(
     let described = compile_description(executor, connection, sql);
     executor.guard.stop();
     executor.guard.set_mode(Mode::Server);
-    executor
-        .restore_limits(connection)
-        .and(described)
-        .map_err(|failure| executor.translate_error(connection, failure, RequestKind::Unified))
+    described.map_err(|failure| executor.translate_error(connection, failure, RequestKind::Unified))
 }
 
 fn compile_description(

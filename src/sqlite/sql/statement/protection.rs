@@ -10,8 +10,8 @@ use crate::guard::authorizer::{Guard, Mode};
 use crate::raw::Prepared;
 use crate::schema::shadow_dependents;
 use crate::schema::shadow_tables::ShadowTables;
-use crate::schema::{each_row, prepare, shadow_tables, text_of};
-use crate::text::tokens::{self, Keyword, Tokens};
+use crate::schema::{prepare, shadow_tables, text_of};
+use crate::text::tokens::{Keyword, Tokens};
 
 /// Like [`Prepared::new`], but fails if the statement changes a shadow table. The guard must be in
 /// the client's mode, and its protection must be current.
@@ -44,9 +44,6 @@ pub(super) struct ProtectionUpdater {
     version: Option<String>,
     read_version: Option<Prepared>,
     watches_temp: bool,
-    /// Whether a definition may use LIKE or GLOB. SQLite does not tell the authorizer about the
-    /// functions in an index, a CHECK or a generated column.
-    has_patterns: bool,
     /// Names an object that [`shadow_dependents`] rejects, but that a mount has created.
     unsafe_object: Option<Failure>,
 }
@@ -78,20 +75,14 @@ impl ProtectionUpdater {
         self.version = None;
     }
 
-    /// Whether any statement may meet a pattern of LIKE or GLOB in the schema.
-    pub(super) const fn has_patterns(&self) -> bool {
-        self.has_patterns
-    }
-
     /// Whether the temporary schema may have virtual tables.
     pub(super) const fn watches_temp(&self) -> bool {
         self.watches_temp
     }
 
-    /// Notes that the statement `sql` may have changed a schema.
-    pub(super) fn note_definition(&mut self, keyword: Keyword, sql: &str) {
+    /// Notes that a statement may have changed a schema.
+    pub(super) fn note_definition(&mut self, keyword: Keyword) {
         if self.due != Due::Never {
-            self.has_patterns |= tokens::has_pattern(sql);
             self.due = Due::EveryStatement;
             self.version = None;
             self.watches_temp |= keyword == Keyword::DefineVirtual;
@@ -121,15 +112,6 @@ impl ProtectionUpdater {
                 Some(Err(failure)) if failure.code != ffi::SQLITE_ERROR => return Err(failure),
                 checked => checked.and_then(Result::err),
             };
-        }
-        if main.is_some() && self.due == Due::NextStatement {
-            // Temporary objects outlast a transaction if their request has a VACUUM.
-            self.has_patterns &= guard.has_used_temp.load(Ordering::Relaxed);
-            let definitions = "SELECT sql FROM main.sqlite_schema";
-            each_row(connection, definitions, |row| {
-                self.has_patterns |= tokens::has_pattern(&text_of(row, 0));
-                Ok::<_, Failure>(())
-            })?;
         }
         self.watches_temp &= guard.has_used_temp.load(Ordering::Relaxed);
         let temp = if self.watches_temp {

@@ -20,13 +20,15 @@ pub(crate) fn resume(
     space: &mut ResultSpace,
 ) -> Result<Outcome, Failure> {
     let closed = || Failure::new(ffi::SQLITE_ABORT, "the cursor has been closed");
-    let mut prepared = executor.suspended.take().ok_or_else(closed)?;
+    let (mut prepared, value_limit) = executor.suspended.take().ok_or_else(closed)?;
     let started = Instant::now();
     executor.guard.run_time.lock().continue_previous();
     executor.guard.start(&prepared.sql(), None);
     executor.guard.set_running(Mode::Read);
     executor.counters.publish(connection);
-    let result = result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, space);
+    let result = value_limit.apply(connection, &executor.limits, || {
+        result_rows::run(&mut prepared, RowFormat::Paged { page_bytes }, space)
+    });
     executor.guard.stop();
     executor.guard.set_mode(Mode::Server);
     let elapsed = started.elapsed();
@@ -36,6 +38,6 @@ pub(crate) fn resume(
     executor.meter.finish_page(elapsed, result.is_err());
     let result =
         result.map_err(|error| executor.translate_error(connection, error, RequestKind::Query))?;
-    executor.suspended = prepared.is_suspended().then_some(prepared);
+    executor.suspended = prepared.is_suspended().then_some((prepared, value_limit));
     Ok(Outcome { result, elapsed })
 }

@@ -321,14 +321,11 @@ pub(crate) fn is_blank(sql: &str) -> bool {
     Tokens::new(sql).all(|token| token == Token::Symbol(b';'))
 }
 
-/// The size in bytes of the longest BLOB literal.
-pub(crate) fn longest_blob_literal(sql: &str) -> i32 {
-    let pairs = Tokens::new(sql).zip(Tokens::new(sql).skip(1));
-    let lengths = pairs.map(|pair| match pair {
-        (Token::Word("x" | "X"), Token::Quoted(digits)) => digits.len() / 2,
-        _ => 0,
-    });
-    i32::try_from(lengths.max().unwrap_or(0)).unwrap_or(i32::MAX)
+/// Returns `sql` without the empty statements at its start.
+pub(crate) fn skip_semicolons(sql: &str) -> &str {
+    let mut tokens = Tokens::new(sql);
+    while tokens.skip_symbol(b';') {}
+    &sql[tokens.offset()..]
 }
 
 /// The kind of a statement, determined by its leading keywords.
@@ -439,15 +436,6 @@ pub(crate) fn keyword(sql: &str) -> Keyword {
 pub(crate) fn has_vacuum(sql: &str) -> bool {
     mentions(sql, b"vacuum")
         && starts(sql).any(|mut tokens| tokens.next().is_some_and(|token| token.is_word("VACUUM")))
-}
-
-/// Whether `sql` may use LIKE or GLOB, as an operator or as a function with a quoted name.
-pub(crate) fn has_pattern(sql: &str) -> bool {
-    let is_match =
-        |name: &str| name.eq_ignore_ascii_case("like") || name.eq_ignore_ascii_case("glob");
-    (mentions(sql, b"like") || mentions(sql, b"glob"))
-        && Tokens::new(sql)
-            .any(|token| matches!(token, Token::Word(name) | Token::Quoted(name) if is_match(name)))
 }
 
 /// Whether `text` contains the lower-case `letters`, ignoring case. This is much faster than

@@ -1,4 +1,4 @@
-//! A failed or repeated write leaves what plain SQLite would leave, wherever it runs. The generator
+//! A failed write leaves what plain SQLite would leave, wherever it runs. The generator
 //! in `random` looks for further cases.
 
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use wallaby_sql::{Limits, RqliteProgram, StatementResult, WriterOptions};
 
 use super::fixture::{Fixture, execute, failed, relaxed_options, results, transaction, written};
 
-/// The first attempt of a statement allows no pattern of this length.
 const IS_DATE: &str = "GLOB '[0-9][0-9][0-9][0-9]-[0-9][0-9]-[0-9][0-9]'";
 
 /// The rows of every table, and the verdict of the integrity check.
@@ -128,7 +127,7 @@ fn count_changes_affects_only_its_own_request() {
 }
 
 #[test]
-fn write_with_long_pattern_applies_once() {
+fn write_may_use_a_long_pattern() {
     for user in [
         format!("CREATE INDEX dated ON t(day) WHERE day {IS_DATE}"),
         format!("ALTER TABLE t ADD CHECK (id = 1 OR day {IS_DATE})"),
@@ -152,7 +151,7 @@ fn write_with_long_pattern_applies_once() {
 }
 
 #[test]
-fn write_with_long_value_applies_once() {
+fn write_without_functions_may_copy_long_values() {
     let mut options = relaxed_options();
     options.limits = Limits {
         value_bytes_max: 1000,

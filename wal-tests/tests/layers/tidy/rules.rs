@@ -33,7 +33,7 @@ const REPLICA_LAYERS: [&str; 21] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 16] = [
+const FILES_WITH_UNSAFE: [&str; 17] = [
     "src/cli/allocator.rs",
     "src/sqlite/pages/vfs/ffi.rs",
     "src/sqlite/pages/vfs/temporary_file.rs",
@@ -50,6 +50,7 @@ const FILES_WITH_UNSAFE: [&str; 16] = [
     "src/sqlite/sql/raw/capture.rs",
     "src/sqlite/sql/raw/full_text.rs",
     "src/sqlite/sql/raw/table_function.rs",
+    "src/sqlite/sql/raw/text_match.rs",
 ];
 
 /// The items of rustix that exist on Linux and macOS, and behave alike there. Compiling for macOS

@@ -179,16 +179,14 @@ fn readers_use_the_loaded_schema() {
 }
 
 #[test]
-fn long_blob_literal_is_never_stored_as_null() {
+fn long_blob_literal_loads_beside_a_long_pattern() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let node = Node::of(&cluster, 0);
-    // A long pattern lowers the limit on values.
     let (pattern, digits) = ("*".repeat(20_000), "ab".repeat(200_000));
     let sql = format!(
         "CREATE TABLE t(k CHECK (k GLOB '{pattern}'), v); INSERT INTO t VALUES('k', X'{digits}')"
     );
-    super::assert_contains(&node.load("", &sql).unwrap_err(), "would take too long");
-    for options in ["replace", "tables=t"] {
+    for options in ["", "replace", "tables=t"] {
         node.load(options, &sql).unwrap();
         assert_eq!(
             node.rows("SELECT length(v) FROM t"),

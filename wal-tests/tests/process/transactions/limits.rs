@@ -248,6 +248,27 @@ fn cursor_that_leaves_its_transaction_open_leaks_no_reader() {
     cluster.assert_healthy_logs();
 }
 
+/// Only a row after the first page needs the long pattern, or the long value.
+#[test]
+fn every_page_of_a_cursor_has_the_same_limits() {
+    let cluster = start(1, &[]);
+    let mut stream = Connection::new(&cluster, 0);
+    stream.run(&[
+        "CREATE TABLE t(owner, body)",
+        "INSERT INTO t SELECT iif(value < 5, 'me', 'you'), hex(zeroblob(500000))
+         FROM generate_series(1, 8)",
+    ]);
+    let long = vec![format!("(body{})", " || body".repeat(16)); 4].join(" || ");
+    let pattern = format!("%{}%", "0".repeat(40));
+    for test in [format!("body LIKE '{pattern}'"), format!("{long} > ''")] {
+        let sql = format!("SELECT body FROM t WHERE owner = 'me' OR rowid = 8 AND {test}");
+        let steps = [json!({"stmt": statement(&sql, &[])})];
+        let entries = stream.stream.cursor(&stream.address, &steps).unwrap();
+        let count = |kind: &str| entries.iter().filter(|it| it["type"] == kind).count();
+        assert_eq!((count("row"), count("step_end")), (5, 1), "{test}");
+    }
+}
+
 #[test]
 fn shutdown_preempts_a_transaction_that_blocks_queued_writes() {
     let mut cluster = start(3, &[]);

@@ -77,13 +77,18 @@ fn functions_return_what_libsql_does() {
         ("vector(x'000000000000F03F02')", "vector64 is not supported"),
         ("vector_distance_l2('[1]', '[1,2]')", "1 != 2"),
         ("'a' REGEXP '('", "unclosed group"),
+    ] {
+        let message = stream.fails(&format!("SELECT {query}"), "SQLITE_ERROR");
+        assert!(message.contains(reason), "{query}: {message}");
+    }
+    for (query, reason) in [
         (
             r"char(233) || hex(zeroblob(1e6)) REGEXP '(0?){999}\b1'",
             "too long",
         ),
         (r"'a' REGEXP '\w{999}'", "[[:word:]]"),
     ] {
-        let message = stream.fails(&format!("SELECT {query}"), "SQLITE_ERROR");
+        let message = stream.fails(&format!("SELECT {query}"), "SQLITE_TOOBIG");
         assert!(message.contains(reason), "{query}: {message}");
     }
 }

@@ -5,15 +5,17 @@
 //! A function cannot see the type of its column, so the statement is rewritten to pass
 //! `'dimensions=N'` last. An index without that argument was made by libSQL, and is empty.
 
+use std::ffi::c_int;
 use std::ops::Range;
 
 use rusqlite::functions::Context;
 use rusqlite::types::{Null, ValueRef};
+use rusqlite::vtab::IndexInfo;
 use rusqlite::{Connection, ffi};
 
 use super::{DIMENSIONS_MAX, Metric, PURE, Vector};
 use crate::failure::Failure;
-use crate::raw::{TableFunction, TableRows};
+use crate::raw::{Scan, TableFunction, plan_arguments, take_arguments};
 use crate::schema::{each_row, identifier, prepare, strings, table_names, text_of};
 use crate::text::tokens::{Token, Tokens};
 use crate::values::Value;
@@ -189,6 +191,7 @@ pub(super) fn install(connection: &Connection) -> Result<(), Failure> {
     let function = TableFunction {
         name: "vector_top_k",
         declaration: c"CREATE TABLE x(id, idx HIDDEN, vector HIDDEN, k HIDDEN)",
+        plan: plan_top_k,
         call: top_k,
     };
     function.install(connection)
@@ -211,11 +214,20 @@ fn check_vector(call: &mut Context<'_>) -> rusqlite::Result<Null> {
     Ok(Null)
 }
 
+fn plan_top_k(plan: &mut IndexInfo) -> Result<Option<c_int>, Failure> {
+    // A high cost for few rows makes the function the outer loop of a join, so it runs once.
+    plan.set_estimated_cost(1e9);
+    plan.set_estimated_rows(10);
+    Ok(plan_arguments(plan))
+}
+
 /// Runs an ordinary query, so that the limits and the cancellation of the outer statement apply.
 fn top_k(
     connection: &Connection,
-    arguments: [Option<ValueRef<'_>>; 3],
-) -> Result<TableRows, Failure> {
+    plan: c_int,
+    mut values: &[ValueRef<'_>],
+) -> Result<Scan, Failure> {
+    let arguments = take_arguments(plan, &mut values);
     let usage = || invalid("expected vector_top_k('index', vector, k), where k is a count of rows");
     let [Some(ValueRef::Text(name)), Some(target), Some(count)] = arguments else {
         return Err(usage());
@@ -246,9 +258,13 @@ fn top_k(
         distance = index.metric.function(),
     );
     let mut query = prepare(connection, sql)?;
-    query.bind(1, &Value::Blob(target.as_bytes().to_vec()))?;
+    let target = Value::Blob(target.as_bytes().to_vec());
+    query.bind(1, &target)?;
     query.bind(2, &count)?;
-    Ok(Box::new(move || Ok(query.step()?.then(|| query.value(0)))))
+    Ok(Scan {
+        arguments: [Value::Text(name.into()), target, count],
+        rows: Box::new(move || Ok(query.step()?.then(|| query.value(0)))),
+    })
 }
 
 /// The rowid, or the primary key of a table without one.

@@ -1,0 +1,263 @@
+//! LIKE and GLOB, with the results of SQLite's, but cancellable during a match.
+//!
+//! A match takes time up to the product of the lengths of the pattern and the text. SQLite's own
+//! functions cannot be interrupted meanwhile, so they could run for hours.
+
+use std::ffi::CStr;
+
+use rusqlite::{Connection, ffi};
+
+use crate::failure::Failure;
+use crate::functions::{interrupted, over_limit};
+use crate::raw::{TextMatch, Wildcards};
+
+/// SQLite's limit.
+const PATTERN_BYTES_MAX: usize = 50_000;
+/// The bytes that are compared between two checks for an interrupt: about a millisecond.
+const CHECK_INTERVAL_BYTES: usize = 1 << 18;
+
+/// Stands for the end of a text, which in SQLite is its first NUL.
+const END: u32 = 0;
+/// Stands for a special character that a syntax lacks. No match compares [`END`] with it.
+const NONE: u32 = END;
+
+/// Replaces GLOB.
+pub(crate) fn install_glob(
+    connection: &Connection,
+    is_interrupted: impl Fn() -> bool + Send + 'static,
+) -> Result<(), Failure> {
+    let wildcards = Wildcards {
+        characters: *b"*?[",
+        is_case_sensitive: true,
+    };
+    function(c"glob", 2, wildcards, is_interrupted).install(connection)
+}
+
+/// Replaces LIKE. No statement may be active.
+pub(crate) fn install_like(
+    connection: &Connection,
+    is_case_sensitive: bool,
+    is_interrupted: impl Fn() -> bool + Clone + Send + 'static,
+) -> Result<(), Failure> {
+    let wildcards = Wildcards {
+        characters: *b"%_\0",
+        is_case_sensitive,
+    };
+    for arguments in [2, 3] {
+        let like = TextMatch {
+            // As in SQLite, this keeps the temporary behavior out of new indexes.
+            is_deterministic: !is_case_sensitive,
+            ..function(c"like", arguments, wildcards, is_interrupted.clone())
+        };
+        like.install(connection)?;
+    }
+    Ok(())
+}
+
+fn function(
+    name: &'static CStr,
+    arguments: u8,
+    wildcards: Wildcards,
+    is_interrupted: impl Fn() -> bool + Send + 'static,
+) -> TextMatch {
+    // The work adds up over calls, because SQLite makes hundreds between two of its own checks.
+    let mut bytes_unchecked = 0;
+    let mut account = move |bytes: usize| {
+        bytes_unchecked += bytes;
+        if bytes_unchecked < CHECK_INTERVAL_BYTES {
+            return Ok(());
+        }
+        bytes_unchecked = 0;
+        (!is_interrupted()).then_some(()).ok_or_else(interrupted)
+    };
+    let matcher = move |texts: &[Option<&[u8]>]| {
+        if texts[0].is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
+            return Err(over_limit("LIKE or GLOB pattern too complex".to_owned()));
+        }
+        let escape = match texts.get(2) {
+            None => NONE,
+            Some(None) => return Ok(None),
+            Some(Some(text)) => escape_character(text)?,
+        };
+        let syntax = Syntax::new(wildcards, escape);
+        let pair = texts[0].zip(texts[1]);
+        pair.map(|(pattern, text)| syntax.matches(pattern, text, &mut account))
+            .transpose()
+    };
+    TextMatch {
+        name,
+        arguments,
+        is_deterministic: true,
+        wildcards: Some(wildcards),
+        matcher: Box::new(matcher),
+    }
+}
+
+fn escape_character(mut text: &[u8]) -> Result<u32, Failure> {
+    let escape = take(&mut text);
+    if escape == END || take(&mut text) != END {
+        let message = "ESCAPE expression must be a single character";
+        return Err(Failure::new(ffi::SQLITE_ERROR, message));
+    }
+    Ok(escape)
+}
+
+/// The special characters of one call.
+struct Syntax {
+    any_text: u32,
+    any_character: u32,
+    set: u32,
+    escape: u32,
+    is_case_sensitive: bool,
+}
+
+/// Where a match continues if the pattern after the last `%` or `*` fails.
+struct Retry<'a> {
+    pattern: &'a [u8],
+    text: &'a [u8],
+}
+
+impl Syntax {
+    fn new(wildcards: Wildcards, escape: u32) -> Self {
+        let special = |byte| Some(u32::from(byte)).filter(|it| *it != escape);
+        let [any_text, any_character, set] =
+            wildcards.characters.map(|it| special(it).unwrap_or(NONE));
+        Self {
+            any_text,
+            any_character,
+            set,
+            escape,
+            is_case_sensitive: wildcards.is_case_sensitive,
+        }
+    }
+
+    /// Every other element matches exactly one character, so only the last `%` is ever retried.
+    /// `account` receives the work that is done, and ends the match by failing.
+    fn matches<'a>(
+        &self,
+        mut pattern: &'a [u8],
+        mut text: &'a [u8],
+        account: &mut impl FnMut(usize) -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
+        let mut retry = None;
+        loop {
+            let before = pattern.len();
+            let element = take(&mut pattern);
+            if element != END && element == self.any_text {
+                if peek(pattern) == END {
+                    return Ok(true);
+                }
+                retry = Some(Retry { pattern, text });
+            } else {
+                let character = take(&mut text);
+                if character == END {
+                    // A later start would leave even less text.
+                    return Ok(element == END);
+                }
+                let is_match = element != END && self.accepts(element, &mut pattern, character);
+                account(1 + before - pattern.len())?;
+                if is_match {
+                    continue;
+                }
+                let Some(retry) = &mut retry else {
+                    return Ok(false);
+                };
+                take(&mut retry.text);
+            }
+            if let Some(retry) = &mut retry {
+                let skipped = self.bytes_before_candidate(retry);
+                account(1 + skipped / 16)?;
+                retry.text = &retry.text[skipped..];
+                (pattern, text) = (retry.pattern, retry.text);
+            }
+        }
+    }
+
+    /// If the pattern begins with a plain ASCII character, a match can begin only at that one.
+    fn bytes_before_candidate(&self, retry: &Retry<'_>) -> usize {
+        let specials = [self.any_text, self.any_character, self.set, self.escape];
+        let is_plain = |byte: &&u8| byte.is_ascii() && !specials.contains(&u32::from(**byte));
+        let Some(&first) = retry.pattern.first().filter(is_plain) else {
+            return 0;
+        };
+        let found = if self.is_case_sensitive {
+            memchr::memchr2(first, 0, retry.text)
+        } else {
+            let (lower, upper) = (first.to_ascii_lowercase(), first.to_ascii_uppercase());
+            memchr::memchr3(lower, upper, 0, retry.text)
+        };
+        found.unwrap_or(retry.text.len())
+    }
+
+    /// Whether `character` matches the element that begins with `first`. Takes the element's rest
+    /// from `pattern`.
+    fn accepts(&self, first: u32, pattern: &mut &[u8], character: u32) -> bool {
+        if first == self.set {
+            return set_contains(pattern, character);
+        }
+        let literal = if first == self.escape {
+            take(pattern)
+        } else if first == self.any_character {
+            return true;
+        } else {
+            first
+        };
+        let fold = |code: u32| u8::try_from(code).map_or(code, |it| it.to_ascii_lowercase().into());
+        literal == character || (!self.is_case_sensitive && fold(literal) == fold(character))
+    }
+}
+
+/// Takes a set such as `^a-z]` from `pattern`. A set without its bracket contains nothing.
+fn set_contains(pattern: &mut &[u8], character: u32) -> bool {
+    let mut skip = |prefix: &[u8]| {
+        pattern
+            .strip_prefix(prefix)
+            .map(|it| *pattern = it)
+            .is_some()
+    };
+    let is_negated = skip(b"^");
+    let mut is_listed = skip(b"]") && character == CLOSE;
+    let mut range_start = None;
+    loop {
+        match (take(pattern), range_start.take()) {
+            (END, _) => return false,
+            (CLOSE, _) => return is_listed != is_negated,
+            (DASH, Some(start)) if !matches!(peek(pattern), END | CLOSE) => {
+                is_listed |= (start..=take(pattern)).contains(&character);
+            }
+            (member, _) => {
+                is_listed |= member == character;
+                range_start = Some(member);
+            }
+        }
+    }
+}
+
+const CLOSE: u32 = b']' as u32;
+const DASH: u32 = b'-' as u32;
+
+fn peek(mut text: &[u8]) -> u32 {
+    take(&mut text)
+}
+
+/// Takes the first character. Like SQLite, this accepts any bytes: a stray continuation byte is a
+/// character, and a leading byte has all continuation bytes that follow it.
+#[inline]
+fn take(text: &mut &[u8]) -> u32 {
+    let Some(&first) = text.first().filter(|byte| **byte != 0) else {
+        return END;
+    };
+    *text = &text[1..];
+    if first < 0xc0 {
+        return first.into();
+    }
+    let mut code = u32::from(first) & (0x7f >> first.leading_ones());
+    while let [next @ 0x80..0xc0, rest @ ..] = *text {
+        code = code << 6 | u32::from(next & 0x3f);
+        *text = rest;
+    }
+    match code {
+        ..0x80 | 0xd800..0xe000 => char::REPLACEMENT_CHARACTER.into(),
+        code => code,
+    }
+}
