@@ -19,13 +19,13 @@ use wallaby_sql::{Program, Reply, StepError};
 pub enum Level {
     /// Served by the receiving node, after it has applied the leader's commit index as confirmed by
     /// a quorum (ReadIndex).
+    #[default]
     Linearizable,
     /// Served from the local database, however stale.
     None,
     /// Like `Linearizable`, but writes an entry to the log first, as rqlite does.
     Strong,
     /// Served by the leader, which checks its lease without contacting other nodes.
-    #[default]
     Weak,
 }
 
@@ -40,6 +40,9 @@ pub struct SqlRequest {
     pub timeout: Duration,
     /// A shorter timeout for obtaining a confirmed read index from the leader.
     pub confirm_timeout: Option<Duration>,
+    /// How long a linearizable read waits for this node to catch up, before the leader serves it
+    /// instead. `None` keeps the read on this node.
+    pub catch_up_timeout: Option<Duration>,
     /// The minimum log index that the serving node waits to apply, typically from the response to
     /// an earlier write; 0 for no minimum.
     pub index_min: u64,
@@ -75,6 +78,7 @@ impl SqlRequest {
             level,
             timeout,
             confirm_timeout: None,
+            catch_up_timeout: None,
             index_min: 0,
             caller: None,
             freshness: None,
@@ -113,10 +117,14 @@ pub struct WriteSummary {
 /// This is a wire format, so the order and fields of the variants must not change. A variant is
 /// all that a caller may act on. Its text is only for the client, because a cause that has come
 /// from another node has no type.
+///
+/// The `Display` text gives only the cause, and never invites a retry: an error describes one
+/// attempt, and may be quoted in the error of a request that has committed in another. Only
+/// [`Self::message`], for the last error of a request, says that a retry is safe.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 pub enum RequestError {
     /// The write was not appended to the log, for the given reason. It can be retried.
-    #[error("not committed: {0}; it is safe to send the request again")]
+    #[error("{0}")]
     NotCommitted(String),
     /// The leader's credential store denied a forwarded request. Contains the operation's name.
     #[error("remote {0} not authorized")]
@@ -156,7 +164,7 @@ pub enum RequestError {
     #[error("not ready: {0}")]
     NotReady(String),
     /// A request queue or cache is full.
-    #[error("too many writes are waiting ({0}); send the request again later")]
+    #[error("too many writes are waiting ({0})")]
     Overloaded(String),
     /// The node has stopped serving, for the given reason.
     #[error("this node has stopped serving: {0}")]
@@ -168,6 +176,43 @@ pub enum RequestError {
     /// The write may or may not have been committed; the server does not know and does not retry.
     #[error("outcome unknown: {0}; the write may or may not have been committed")]
     Unknown(String),
+}
+
+impl RequestError {
+    /// The text for the client, if this error is the outcome of its request.
+    #[must_use]
+    pub fn message(&self) -> String {
+        match self {
+            Self::NotCommitted(_) => {
+                format!("not committed: {self}; it is safe to send the request again")
+            }
+            Self::Overloaded(_) => format!("{self}; send the request again later"),
+            _ => self.to_string(),
+        }
+    }
+
+    /// The error of a request whose last attempt has failed with this one, if an earlier attempt
+    /// may have committed. It quotes no text of the last attempt, which could claim that nothing
+    /// was done, or advise a retry.
+    #[must_use]
+    pub fn in_doubt(&self) -> Self {
+        let cause = match self {
+            Self::ReplyNotCached(_) | Self::Unknown(_) => return self.clone(),
+            Self::Busy(_) => "the node lacks capacity or disk space",
+            Self::Corrupt(_) => "the node has a corrupt page",
+            Self::Failed(_) | Self::NotCommitted(_) => "the last attempt failed",
+            Self::InvalidInput(_) | Self::KeyReused => "the last attempt was rejected as invalid",
+            Self::LeaderNotFound => "leader not found",
+            Self::NotPermitted(_) => "the last attempt was not authorized",
+            Self::NotReady(_) => "the node is not ready",
+            Self::OutOfService(_) => "this node has stopped serving",
+            Self::Overloaded(_) => "too many writes are waiting",
+            Self::TimedOut(_) => "timed out",
+            Self::TooLarge(_) => "the data exceeds a size limit",
+        };
+        tracing::info!(error = %self, "an attempt failed, and an earlier one may have committed");
+        Self::Unknown(cause.to_owned())
+    }
 }
 
 /// Why an operation that only the leader can perform failed.
@@ -206,6 +251,34 @@ pub struct LoadOptions {
 mod tests {
     use super::*;
     use crate::peers::message::encode;
+
+    #[test]
+    fn unknown_outcome_never_invites_a_retry() {
+        use RequestError as Error;
+        let variants = [
+            Error::Busy,
+            Error::Corrupt,
+            Error::Failed,
+            Error::InvalidInput,
+            Error::NotCommitted,
+            Error::NotPermitted,
+            Error::NotReady,
+            Error::OutOfService,
+            Error::Overloaded,
+            Error::TimedOut,
+            Error::TooLarge,
+        ];
+        for variant in variants {
+            let upgraded = variant("not committed; it is safe".to_owned()).in_doubt();
+            let quoted = Error::Unknown(variant("cause".to_owned()).to_string());
+            for message in [upgraded.message(), quoted.message()] {
+                assert!(message.starts_with("outcome unknown: "), "{message}");
+                for claim in ["not committed", "safe", "again"] {
+                    assert!(!message.contains(claim), "{message}");
+                }
+            }
+        }
+    }
 
     /// A node that took one variant for another could repeat a write that has committed.
     #[test]

@@ -31,7 +31,7 @@ pub(crate) fn of_request(route: &Route, cause: &RequestError) -> Response<Body> 
         (Endpoint::Databases, StatusCode::CONFLICT) => StatusCode::SERVICE_UNAVAILABLE,
         (_, status) => status,
     };
-    response(route, status, &cause.to_string())
+    response(route, status, &cause.message())
 }
 
 /// The response to a request that was interrupted, and may have taken effect.

@@ -97,7 +97,7 @@ pub(crate) fn status(cause: &RequestError) -> StatusCode {
 
 /// A plain-text error response, for endpoints that do not return statement results.
 pub(crate) fn plain_error(cause: &RequestError) -> Response<Body> {
-    text(status(cause), &cause.to_string())
+    text(status(cause), &cause.message())
 }
 
 /// The error response defined by the table in the module documentation.
@@ -113,7 +113,7 @@ pub(crate) fn error(cause: &RequestError, envelope: &Envelope) -> Response<Body>
     ) {
         return plain_error(cause);
     }
-    let reply = Reply::failed(cause.to_string());
+    let reply = Reply::failed(cause.message());
     json(status(cause), response::render(&reply, envelope))
 }
 
