@@ -132,7 +132,7 @@ fn text_dates_render_as_rfc_3339() {
         ("2024-01-02 03:04:05.000", "2024-01-02T03:04:05Z"),
         ("2024-01-02 03:04:05,5", "2024-01-02T03:04:05.5Z"),
         (
-            "2024-01-02 03:04:05.1234567899",
+            "2024-01-02 03:04:05.1234567890",
             "2024-01-02T03:04:05.123456789Z",
         ),
         (
@@ -150,39 +150,43 @@ fn text_dates_render_as_rfc_3339() {
         ("2000-02-29", "2000-02-29T00:00:00Z"),
     ];
     for (stored, expected) in table {
-        assert_eq!(date::from_text(stored.as_bytes()), expected, "{stored}");
+        assert_eq!(date::from_text(stored.as_bytes()).unwrap(), expected);
     }
     let wrong = "|junk|Z|2024|2024-1-02|2024-01-2|2024-13-01|2024-00-01|2023-02-29|1900-02-29\
                  |2024-04-31|2024-01-00|2024-01-02 |2024-01-02T|2024-01-02 24:00|2024-01-02 03\
                  |2024-01-02 03:4|2024-01-02 03:60|2024-01-02 03:04:60|2024-01-02 03:04:05.\
                  |2024-01-02 03:04:05ZZ|2024-01-02 03:04+02:00|2024-01-02 03:04:05+0200\
                  |2024-01-02 03:04:05+25:00|2024-01-02 03:04:05 +02:00|2024-01-02x03:04\
-                 |03:04:05|12024-01-02|\u{fffd}";
+                 |2024-01-02 03:04:05+24:00|2024-01-02 03:04:05+02:00Z\
+                 |2024-01-02 03:04:05.1234567899|03:04:05|12024-01-02|\u{fffd}";
     for stored in wrong.split('|') {
-        assert_eq!(
-            date::from_text(stored.as_bytes()),
-            "0001-01-01T00:00:00Z",
-            "{stored}"
-        );
+        assert_eq!(date::from_text(stored.as_bytes()), None, "{stored}");
     }
 }
 
 #[test]
-fn integer_dates_render_as_rfc_3339() {
+fn integer_dates_render_as_rfc_3339_if_their_unit_is_certain() {
     let table = [
-        (-1, "1969-12-31T23:59:59Z"),
+        (100_000_000, "1973-03-03T09:46:40Z"),
         (1_704_164_645, "2024-01-02T03:04:05Z"),
         (1_704_164_645_678, "2024-01-02T03:04:05.678Z"),
-        (-1_000_000_000_001, "1938-04-24T22:13:19.999Z"),
-        (-62_135_596_800, "0001-01-01T00:00:00Z"),
-        (253_402_300_800, "10000-01-01T00:00:00Z"),
-        (1_000_000_000_000, "33658-09-27T01:46:40Z"),
     ];
     for (stored, expected) in table {
-        assert_eq!(date::from_integer(stored), expected, "{stored}");
+        assert_eq!(date::from_integer(stored).unwrap(), expected);
     }
-    for extreme in [i64::MIN, i64::MAX] {
-        assert!(date::from_integer(extreme).ends_with('Z'));
+    let others = [
+        -1,
+        2027,
+        2_461_414,
+        20_270_108,
+        946_684_800_000,
+        20_270_108_093_000,
+    ];
+    for stored in others
+        .into_iter()
+        .chain([1_704_164_645_678_901, i64::MIN, i64::MAX])
+    {
+        assert_eq!(date::from_integer(stored), None, "{stored}");
     }
 }
 

@@ -93,9 +93,10 @@ fn values_render_by_storage_class_and_column_type() {
         ("real", Value::Real(2.0), "2"),
         ("", Value::Null, "null"),
         ("real", Value::Real(f64::NAN), "null"),
-        ("boolean", Value::Integer(2), "true"),
+        ("boolean", Value::Integer(1), "true"),
+        ("boolean", Value::Integer(2), "2"),
         ("boolean", Value::Integer(0), "false"),
-        ("boolean", Value::Integer(-1), "false"),
+        ("boolean", Value::Integer(-1), "-1"),
         ("boolean", Value::Real(1.0), "1"),
         ("boolean", text("yes"), "\"yes\""),
         (
@@ -108,7 +109,7 @@ fn values_render_by_storage_class_and_column_type() {
             Value::Integer(1_704_164_645_678),
             "\"2024-01-02T03:04:05.678Z\"",
         ),
-        ("date", text("junk"), "\"0001-01-01T00:00:00Z\""),
+        ("date", text("junk"), "\"junk\""),
         ("date", Value::Real(1.5), "1.5"),
         ("date", blob(), "\"3q2+7w==\""),
         ("time", text("03:04"), "\"03:04\""),
@@ -118,7 +119,7 @@ fn values_render_by_storage_class_and_column_type() {
         ("", blob(), "\"3q2+7w==\""),
         ("blob", Value::Blob(vec![]), "\"\""),
         ("blob", text("fiona"), "\"fiona\""),
-        ("text", blob(), "\"\u{7ad}\\ufffd\\ufffd\""),
+        ("text", blob(), "\"3q2+7w==\""),
         ("varchar(20)", v(), "\"v\""),
         ("nvarchar", v(), "\"v\""),
         ("clob", v(), "\"v\""),
@@ -150,19 +151,19 @@ fn values_render_by_storage_class_and_column_type() {
 }
 
 #[test]
-fn infinity_renders_as_null() {
+fn infinity_renders_as_a_string() {
     let values = vec![vec![Value::Real(f64::NEG_INFINITY), Value::Integer(1)]];
     let result = || rows(&["c", "d"], &["real", "integer"], values.clone());
     assert_eq!(
         plain(vec![result(), written(1, 1)]),
         concat!(
             r#"{"results":[{"columns":["c","d"],"types":["real","integer"],"#,
-            r#""values":[[null,1]]},{"last_insert_id":1,"rows_affected":1}]}"#
+            r#""values":[["-Infinity",1]]},{"last_insert_id":1,"rows_affected":1}]}"#
         )
     );
     assert_eq!(
         rendered(RequestKind::Query, ASSOCIATIVE, vec![result()]),
-        r#"{"results":[{"types":{"c":"real","d":"integer"},"rows":[{"c":null,"d":1}]}]}"#
+        r#"{"results":[{"types":{"c":"real","d":"integer"},"rows":[{"c":"-Infinity","d":1}]}]}"#
     );
 }
 
@@ -174,12 +175,12 @@ fn expression_blob_keeps_bytes_regardless_of_first_row() {
         declared: vec![true, false],
         values: wallaby_sql::PackedRows::from_iter([
             vec![text("a"), text("a")],
-            vec![Value::Blob(vec![b'b', 0xff]), Value::Blob(vec![b'b', 0xff])],
+            vec![Value::Blob(vec![b'b']), Value::Blob(vec![b'b'])],
         ]),
     });
     let all = plain(vec![result]);
     assert!(
-        all.ends_with(r#""values":[["a","a"],["b\ufffd","Yv8="]]}]}"#),
+        all.ends_with(r#""values":[["a","a"],["b","Yg=="]]}]}"#),
         "{all}"
     );
 }
@@ -264,10 +265,11 @@ fn associative_results_match_rqlite() {
         ),
         (
             RequestKind::Query,
+            // Rows that an object cannot hold stay arrays.
             twice,
             concat!(
-                r#"{"types":{"\u003cb\u003e":"real","a":"boolean","z":"text"},"#,
-                r#""rows":[{"\u003cb\u003e":null,"a":true,"z":"last"}]}"#
+                r#"{"columns":["z","\u003cb\u003e","z","a"],"#,
+                r#""types":["integer","real","text","boolean"],"values":[[1,null,"last",true]]}"#
             ),
         ),
         (RequestKind::Query, rows(&[], &[], vec![]), r#"{"rows":[]}"#),

@@ -1,22 +1,16 @@
-//! Encodes the values of result rows as JSON. As in rqlite, the encoding depends on the value's
-//! storage class and on the column type:
+//! Encodes the values of result rows as JSON. rqlite's clients expect the declared type of a column
+//! to select the encoding, which it does only where that loses nothing:
 //!
 //! | Column type | Stored | JSON |
 //! |---|---|---|
-//! | `boolean` | integer | `true` if above zero, else `false` |
-//! | `date`, `datetime`, `timestamp` | text, integer | RFC 3339, see [`crate::encoding::date`] |
-//! | `text`, `json`, `clob`, `varchar`, `nchar`, `nvarchar` and the like | BLOB | string |
-//! | any other | BLOB | base64, or an array of integers with `blob_array` |
-//! | any | integer, real, text, NULL | number, number, string, `null` |
-//! | any | infinity | `null` |
+//! | `boolean` | 0, 1 | `false`, `true` |
+//! | `date`, `datetime`, `timestamp` | a time, see [`crate::encoding::date`] | RFC 3339 |
+//! | `text`, `json`, `clob`, `varchar`, `nchar` and the like | BLOB of valid UTF-8 | string |
+//! | any | any other BLOB | base64, or an array of integers with `blob_array` |
+//! | any | any other integer, real, text, NULL | number, number, string, `null` |
+//! | any | infinity | `"Infinity"`, `"-Infinity"` |
 //!
-//! JSON cannot represent infinity. Encoding it as `null` loses less than an error would: the other
-//! values still reach the client, and a write whose RETURNING clause yields infinity is not
-//! reported as failed.
-//!
-//! The third rule applies only to declared column types. An expression that yields text in one row
-//! and a BLOB in a later row therefore keeps all bytes of the BLOB. `raw_values` turns the first
-//! three rules off, and writes infinity as `1e999`.
+//! `raw_values` turns the first three rules off, and writes infinity as `1e999`.
 
 use wallaby_sql::{Rows, ValueRef};
 
@@ -67,6 +61,15 @@ impl Cells {
             names,
         }
     }
+
+    /// The index and the kind of a field's column.
+    fn column(&self, field: usize) -> (usize, Kind) {
+        let column = self.names.as_ref().map_or(field, |names| names[field].0);
+        (
+            column,
+            self.kinds.get(column).copied().unwrap_or(Kind::Plain),
+        )
+    }
 }
 
 impl RowFormat for Cells {
@@ -87,14 +90,17 @@ impl RowFormat for Cells {
         }
     }
 
+    fn is_textual(&self, field: usize) -> bool {
+        self.column(field).1 == Kind::Textual
+    }
+
     fn write_value<'a>(
         &self,
         out: &mut Vec<u8>,
         field: usize,
         row: &[ValueRef<'a>],
     ) -> Option<LongValue<'a>> {
-        let column = self.names.as_ref().map_or(field, |names| names[field].0);
-        let kind = self.kinds.get(column).copied().unwrap_or(Kind::Plain);
+        let (column, kind) = self.column(field);
         let long = |bytes, encoding, [before, after]: [&'static str; 2]| {
             Some(LongValue {
                 before,
@@ -105,16 +111,24 @@ impl RowFormat for Cells {
         };
         match (*row.get(column).unwrap_or(&ValueRef::Null), kind) {
             (ValueRef::Null, _) => out.extend_from_slice(b"null"),
-            (ValueRef::Integer(value), Kind::Boolean) => json::boolean(out, value > 0),
-            (ValueRef::Integer(value), Kind::Date) => {
-                json::string(out, &date::from_integer(value));
-            }
+            (ValueRef::Integer(value @ 0..=1), Kind::Boolean) => json::boolean(out, value == 1),
+            (ValueRef::Integer(value), Kind::Date) => match date::from_integer(value) {
+                Some(time) => json::string(out, &time),
+                None => json::integer(out, value),
+            },
             (ValueRef::Integer(value), _) => json::integer(out, value),
             (ValueRef::Real(value), _) if self.raw_values => json::number_or_infinity(out, value),
+            (ValueRef::Real(f64::INFINITY), _) => json::string(out, "Infinity"),
+            (ValueRef::Real(f64::NEG_INFINITY), _) => json::string(out, "-Infinity"),
             (ValueRef::Real(value), _) => json::number(out, value),
-            (ValueRef::Text(text), Kind::Date) => json::string(out, &date::from_text(text)),
-            (ValueRef::Text(bytes), _) | (ValueRef::Blob(bytes), Kind::Textual) => {
-                return long(bytes, ByteEncoding::Text, ["\""; 2]);
+            (ValueRef::Text(bytes), _) => {
+                match (kind == Kind::Date)
+                    .then(|| date::from_text(bytes))
+                    .flatten()
+                {
+                    Some(time) => json::string(out, &time),
+                    None => return long(bytes, ByteEncoding::Text, ["\""; 2]),
+                }
             }
             (ValueRef::Blob(bytes), _) if self.blob_array => {
                 return long(bytes, ByteEncoding::Integers, ["[", "]"]);

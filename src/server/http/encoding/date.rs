@@ -1,41 +1,39 @@
-//! Converts values of DATE, DATETIME and TIMESTAMP columns to RFC 3339, as rqlite does.
+//! Converts values of DATE, DATETIME and TIMESTAMP columns to RFC 3339, which rqlite's clients
+//! expect, if they certainly denote that time.
 //!
 //! | Stored | Becomes |
 //! |---|---|
-//! | integer, magnitude up to 1e12 | that many seconds after 1970, UTC |
-//! | larger integer | that many milliseconds after 1970, UTC |
+//! | integer of 9 or 10 digits | that many seconds after 1970, UTC: 1973 to 2286 |
+//! | integer of 13 digits | that many milliseconds after 1970, UTC: 2001 to 2286 |
 //! | text `YYYY-MM-DD`, optionally followed by `T` or spaces and a time of day | that time |
-//! | time of day | `H:MM` or `HH:MM`, `:SS`, fraction after `.` or `,`, zone `+HH:MM` |
-//! | one trailing `Z` | dropped before parsing; no zone means UTC |
-//! | any other text | `0001-01-01T00:00:00Z` |
+//! | time of day | `H:MM` or `HH:MM`, `:SS`, fraction after `.` or `,`, zone `Z` or `+HH:MM` |
 //!
-//! A zone offset is preserved, not converted. Fractions are truncated to nine digits and lose
-//! trailing zeros. `chrono` does the calendar arithmetic. The text is parsed here because chrono
-//! accepts a different grammar than Go.
+//! Nothing else is converted. An integer has no unit, and one of another size could be a year, a
+//! Julian day, `20270108`, or microseconds.
+//!
+//! A zone offset is preserved, and no zone means UTC. Fractions lose their trailing zeros. `chrono`
+//! does the calendar arithmetic. The text is parsed here because chrono accepts a different grammar
+//! than Go.
 
 use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, Datelike, NaiveDate, Timelike};
 
-/// Go's zero time, which stands for any value that is not a valid date.
+/// Go's zero time.
 const ZERO: &str = "0001-01-01T00:00:00Z";
 
-/// Formats an integer of a date column as RFC 3339.
+/// Formats an integer of a date column as RFC 3339, if its size shows its unit.
 #[must_use]
-pub fn from_integer(value: i64) -> String {
-    const MILLISECONDS_ABOVE: u64 = 1_000_000_000_000;
-    let (seconds, nanoseconds) = if value.unsigned_abs() > MILLISECONDS_ABOVE {
-        // Go's 64-bit multiplication wraps. Wrap too, so that extreme values also match rqlite.
-        let nanoseconds = value.wrapping_mul(1_000_000);
-        (
-            nanoseconds.div_euclid(1_000_000_000),
-            nanoseconds.rem_euclid(1_000_000_000),
-        )
-    } else {
-        (value, 0)
-    };
-    from_unix(seconds, u32::try_from(nanoseconds).unwrap_or(0))
+pub fn from_integer(value: i64) -> Option<String> {
+    match value {
+        100_000_000..10_000_000_000 => Some(from_unix(value, 0)),
+        1_000_000_000_000..10_000_000_000_000 => {
+            let milliseconds = u32::try_from(value % 1000).ok()?;
+            Some(from_unix(value / 1000, milliseconds * 1_000_000))
+        }
+        _ => None,
+    }
 }
 
 /// Formats a point in time as RFC 3339 in UTC.
@@ -76,11 +74,13 @@ fn fraction(out: &mut String, nanoseconds: u32) {
     }
 }
 
-/// Converts text of a date column to RFC 3339.
+/// Converts text of a date column to RFC 3339, if that loses nothing.
 #[must_use]
-pub fn from_text(text: &[u8]) -> String {
-    let text = text.strip_suffix(b"Z").unwrap_or(text);
-    parse(&mut Cursor(text)).unwrap_or_else(|| ZERO.to_owned())
+pub fn from_text(text: &[u8]) -> Option<String> {
+    match text.strip_suffix(b"Z") {
+        Some(utc) => parse(&mut Cursor(utc)).filter(|time| time.ends_with('Z')),
+        None => parse(&mut Cursor(text)),
+    }
 }
 
 fn parse(cursor: &mut Cursor<'_>) -> Option<String> {
@@ -108,7 +108,7 @@ fn parse(cursor: &mut Cursor<'_>) -> Option<String> {
     cursor.literal(b':')?;
     let second = cursor.two().filter(|&second| second < 60)?;
     write!(out, "T{hour:02}:{minute:02}:{second:02}").ok()?;
-    fraction(&mut out, cursor.nanoseconds());
+    fraction(&mut out, cursor.nanoseconds()?);
     out.push_str(&cursor.zone()?);
     Some(out)
 }
@@ -139,23 +139,25 @@ impl Cursor<'_> {
     }
 
     /// Parses an optional fraction of a second. A separator without a following digit is not
-    /// consumed, which makes the date invalid.
-    fn nanoseconds(&mut self) -> u32 {
+    /// consumed, which makes the date invalid. Returns `None` if the fraction is too fine.
+    fn nanoseconds(&mut self) -> Option<u32> {
         let [b'.' | b',', b'0'..=b'9', ..] = self.0 else {
-            return 0;
+            return Some(0);
         };
         self.0 = &self.0[1..];
         let mut nanoseconds = 0;
         let mut scale = 100_000_000;
         while let Some(digit) = self.digit() {
+            if scale == 0 && digit > 0 {
+                return None;
+            }
             nanoseconds += u32::from(digit) * scale;
             scale /= 10;
         }
-        nanoseconds
+        Some(nanoseconds)
     }
 
-    /// Parses the optional zone offset, which must end the text. Go accepts 24 hours and 60
-    /// minutes.
+    /// Parses the optional zone offset, which must end the text.
     fn zone(&mut self) -> Option<String> {
         let Some((&sign, rest)) = self.0.split_first() else {
             return Some("Z".to_owned());
@@ -164,9 +166,9 @@ impl Cursor<'_> {
             return None;
         }
         self.0 = rest;
-        let hours = self.two().filter(|&hours| hours <= 24)?;
+        let hours = self.two().filter(|&hours| hours < 24)?;
         self.literal(b':')?;
-        let minutes = self.two().filter(|&minutes| minutes <= 60)?;
+        let minutes = self.two().filter(|&minutes| minutes < 60)?;
         let offset = u32::from(hours) * 60 + u32::from(minutes);
         match offset {
             _ if !self.0.is_empty() => None,

@@ -100,11 +100,11 @@ fn write_result(out: &mut Output, mut outcome: Outcome, envelope: &Envelope) {
         return fields.close();
     };
     // Every row repeats the names, so they are escaped only once.
-    let names = format.associative.then(|| names(rows));
+    let names = format.associative.then(|| names(rows)).flatten();
     write_columns(&mut fields, rows, names.as_deref());
-    let has_array = format.associative || !rows.values.is_empty();
+    let has_array = names.is_some() || !rows.values.is_empty();
     if has_array {
-        let name = if format.associative { "rows" } else { "values" };
+        let name = if names.is_some() { "rows" } else { "values" };
         fields.name(name).push(b'[');
     }
     let empty = fields.empty;
@@ -204,19 +204,25 @@ fn write_columns(fields: &mut Fields<'_>, rows: &Rows, names: Option<&[(usize, V
     }
 }
 
-/// Returns the index and JSON-encoded name of each column, in byte order as Go writes a map. Among
-/// columns with the same name, the last one wins.
-fn names(rows: &Rows) -> Vec<(usize, Vec<u8>)> {
+/// Returns the index and JSON-encoded name of each column, in byte order as Go writes a map.
+///
+/// Returns `None` if two names are equal, and the rows are then written as arrays. Such a statement
+/// normally fails before it runs, but a cached reply or an older leader can still bring its rows,
+/// and a write that has committed must not be reported as failed.
+fn names(rows: &Rows) -> Option<Vec<(usize, Vec<u8>)>> {
     let mut order: Vec<usize> = (0..rows.columns.len()).collect();
-    order.sort_by(|&a, &b| rows.columns[a].cmp(&rows.columns[b]).then(b.cmp(&a)));
-    order.dedup_by(|later, kept| rows.columns[*later] == rows.columns[*kept]);
+    order.sort_unstable_by_key(|&column| &rows.columns[column]);
+    let is_equal = |pair: &[usize]| rows.columns[pair[0]] == rows.columns[pair[1]];
+    if order.windows(2).any(is_equal) {
+        return None;
+    }
     let escaped = order.into_iter().map(|column| {
         let mut name = Vec::new();
         json::string(&mut name, &rows.columns[column]);
         name.push(b':');
         (column, name)
     });
-    escaped.collect()
+    Some(escaped.collect())
 }
 
 /// Writes items with commas between them, enclosed in `brackets`.

@@ -26,6 +26,11 @@ pub(crate) trait RowFormat: Send {
     /// Writes the name of a field, if fields have names.
     fn write_name(&self, _out: &mut Vec<u8>, _field: usize) {}
 
+    /// Whether a BLOB in this field is written as a string if it is valid UTF-8.
+    fn is_textual(&self, _field: usize) -> bool {
+        false
+    }
+
     /// Writes the value of a field, or returns it if it can be long.
     fn write_value<'a>(
         &self,
@@ -106,6 +111,8 @@ pub(crate) struct RowProgress {
     field: Option<usize>,
     /// The offset in the field's value, if that has been begun.
     offset: Option<usize>,
+    /// Whether that value is a BLOB that is written as a string. It is checked only once.
+    is_textual_blob: bool,
 }
 
 impl RowProgress {
@@ -147,9 +154,17 @@ impl RowProgress {
             out.extend((field > 0).then_some(b','));
             format.write_name(out, field);
         }
-        let Some(value) = format.write_value(out, field, row) else {
+        let Some(mut value) = format.write_value(out, field, row) else {
             return true;
         };
+        if self.offset.is_none() {
+            self.is_textual_blob = value.encoding != ByteEncoding::Text
+                && format.is_textual(field)
+                && str::from_utf8(value.bytes).is_ok();
+        }
+        if self.is_textual_blob {
+            (value.before, value.encoding, value.after) = ("\"", ByteEncoding::Text, "\"");
+        }
         let mut offset = self.offset.take().unwrap_or_else(|| {
             out.extend_from_slice(value.before.as_bytes());
             0

@@ -328,13 +328,15 @@ fn row(out: &mut impl Write, change: &Change, ids_only: bool) -> io::Result<()> 
     out.write_all(b"}")
 }
 
-/// Appends a value as Go encodes it. As in query results, infinity is `null`.
+/// Appends a value as Go encodes it. As in query results, infinity is a string.
 fn value(out: &mut impl Write, value: &Value) -> io::Result<()> {
     let is_plain = |real: f64| real == 0.0 || (1e-6..1e21).contains(&real.abs());
     match value {
         Value::Integer(integer) => write!(out, "{integer}"),
         Value::Real(real) if is_plain(*real) => write!(out, "{real}"),
         Value::Real(real) if real.is_finite() => write!(out, "{real:e}"),
+        Value::Real(f64::INFINITY) => write!(out, "\"Infinity\""),
+        Value::Real(f64::NEG_INFINITY) => write!(out, "\"-Infinity\""),
         Value::Null | Value::Real(_) => write!(out, "null"),
         Value::Blob(bytes) => write!(out, "\"{}\"", Base64Display::new(bytes, &STANDARD)),
         Value::Text(bytes) => Ok(serde_json::to_writer(
