@@ -21,7 +21,7 @@ const BOUND: Bound = Bound {
 /// If the statements do not survive a round trip.
 pub fn bodies(data: &[u8]) -> Verdict {
     let plain = bounded(BOUND, data.len(), || plain_statement(data));
-    assert!(plain.len() == 1 && plain[0].parameters.is_empty());
+    assert_eq!(plain.is_ok(), std::str::from_utf8(data).is_ok());
     let Ok(statements) = bounded(BOUND, data.len(), || parse_statements(data)) else {
         return Verdict::Rejected;
     };
@@ -29,6 +29,9 @@ pub fn bodies(data: &[u8]) -> Verdict {
         !statements.is_empty(),
         "a body without statements must be rejected"
     );
+    for statement in &statements {
+        let _ = bounded(BOUND, data.len(), || statement.check_values());
+    }
     let encoded: Vec<Json> = statements.iter().map(to_json).collect();
     let text = serde_json::to_vec(&encoded).expect("finite numbers and strings");
     let again = parse_statements(&text);

@@ -41,11 +41,10 @@ pub fn urls(data: &[u8]) -> Verdict {
         assert_eq!(duration::parse(&written), Some(read), "{written}");
     }
     let timestamp = bounded(Bound::PLAIN, data.len(), || date::from_text(data));
-    assert!(timestamp.len() >= 20, "{timestamp}");
+    assert!(timestamp.is_none_or(|timestamp| timestamp.len() >= 20));
     let Ok(parameters) = parsed else {
         return Verdict::Rejected;
     };
-    // The first value of a repeated parameter wins.
     let names: Vec<&str> = text
         .split('&')
         .filter(|pair| !pair.is_empty())
@@ -53,8 +52,12 @@ pub fn urls(data: &[u8]) -> Verdict {
         .collect();
     for name in &names {
         let name = unescape(name, true).expect("the query string was accepted");
-        assert!(parameters.flag(&name), "{name:?} is lost");
-        assert!(parameters.text(&name).is_some());
+        let name = if name == "atomic" {
+            "transaction"
+        } else {
+            &name
+        };
+        assert!(parameters.text(name).is_some(), "{name:?} is lost");
     }
     let _ = parameters.level();
     if parameters.text("q").is_some() {

@@ -31,6 +31,9 @@ pub struct ChangesFlags {
         conflicts_with = "action"
     )]
     pub tables: Option<Vec<String>>,
+    /// Accept names in --tables that do not exist yet.
+    #[arg(long, requires = "tables")]
+    pub allow_missing: bool,
     /// Action to perform (default: print the changes).
     pub action: Option<ChangesAction>,
 }

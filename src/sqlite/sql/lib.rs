@@ -87,6 +87,7 @@ pub use session::step::{
     StepResult, StepStatus, Term,
 };
 pub use statement::client_transaction::Savepoints;
+pub use statement::parameters::SurplusValue;
 pub use statement::repeatable::RandomSecret;
 pub use statement::secure_delete::SecureDelete;
 pub use statement::temporary::set_temp_directory;

@@ -96,8 +96,9 @@ async function errors () {
 async function transactions () {
   const statements = ["INSERT INTO js(id, name) VALUES(60, 'a')", "INSERT INTO js(name) VALUES('fiona')",
     "INSERT INTO js(id, name) VALUES(61, 'b')"]
-  assert.equal(await failure(client.execute(statements, { transaction: true })),
-    'UNIQUE constraint failed: js.name')
+  for (const options of [{ transaction: true }, { atomic: true }]) {
+    assert.equal(await failure(client.execute(statements, options)), 'UNIQUE constraint failed: js.name')
+  }
   assert.deepEqual(await rows('SELECT id FROM js WHERE id >= 60'), [{}])
   const results = await client.execute(statements)
   assert.deepEqual(results.getResults().map((result) => result.message), [undefined,

@@ -21,7 +21,10 @@ BEYOND_THE_SCHEMA = [
     r"freshness_strict requires|`tables` requires fmt=sql|`vacuum` applies only|`from` is required",
     r"^no statements|^invalid JSON body|^invalid request\n|Idempotency-Key was used",
     r"use only one of `database` and `after`|a confirmation needs a database",
+    r"has no parameter|has two values|appears twice|is given more than once|unpaired surrogate",
+    r"not valid UTF-8|continues after its JSON array|valid values are true, false",
     # The state of the cluster.
+    r"no such table: |the feed has no rows of",
     r"^the cluster exists|so it is not lost",
     # A queued write that waits, with a `timeout` near zero.
     r"^queue wait timeout",
@@ -36,7 +39,7 @@ BEYOND_THE_SCHEMA = [
     r"invalid type: floating point|invalid value: integer|invalid type: map, expected usize",
     # The state of a stream.
     r"BATON_INVALID|no SQL text is stored|already in use|not an earlier step|must be the last",
-    # Destructive requests reject parameters that the description does not have.
+    # Requests that write reject parameters that the description does not have.
     r"unknown parameter",
     # Only `wallaby mount` knows the parameters of its endpoint.
     r"of the mount protocol",

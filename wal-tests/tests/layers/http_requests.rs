@@ -1,5 +1,5 @@
 //! Parsing of HTTP request bodies, query parameters and durations, without a node. The expected
-//! values are rqlite's.
+//! values are rqlite's, except where it ignores or changes a part of the request.
 
 use std::time::Duration;
 
@@ -50,7 +50,6 @@ fn invalid_body_is_rejected_with_rqlite_message() {
         ("[[\"SQL\",[true]]]", "unsupported type bool"),
         ("[[\"SQL\",[null]]]", "unsupported type <nil>"),
         ("[[\"SQL\",[[1]]]]", "unsupported type []interface {}"),
-        ("[[\"SQL\",1e400]]", "invalid number 1e400"),
     ];
     for (body, expected) in table {
         let error = parse_statements(body.as_bytes()).unwrap_err();
@@ -71,7 +70,7 @@ fn all_body_forms_are_parsed() {
             })
             .collect(),
     };
-    let body = r#" ["A",["B"],["C",1,"t"],["D",{"z":1,"a":null}],["E",{"n":2},3]] trailing"#;
+    let body = r#" ["A",["B"],["C",1,"t"],["D",{"z":1,"a":null}],["E",{"n":2},3]] "#;
     let expected = vec![
         statement("A", vec![]),
         statement("B", vec![]),
@@ -89,7 +88,7 @@ fn all_body_forms_are_parsed() {
     assert_eq!(parse_statements(b"[\"\"]"), Ok(vec![statement("", vec![])]));
     assert_eq!(
         plain_statement(b"SELECT 1"),
-        vec![statement("SELECT 1", vec![])]
+        Ok(vec![statement("SELECT 1", vec![])])
     );
     assert!(is_plain_text("text/plain") && is_plain_text("Text/Plain; charset=utf-8"));
     assert!(!is_plain_text("application/json") && !is_plain_text("") && !is_plain_text("text/x"));
@@ -107,7 +106,8 @@ fn parameter_storage_classes_match_rqlite() {
         ),
         ("1.0", Value::Real(1.0)),
         ("1e2", Value::Real(100.0)),
-        ("1e-400", Value::Real(0.0)),
+        ("0.0e-400", Value::Real(0.0)),
+        ("9223372036854776000", Value::Real(2_f64.powi(63))),
         ("true", Value::Integer(1)),
         ("false", Value::Integer(0)),
         ("null", Value::Null),
@@ -138,27 +138,92 @@ fn parameter_storage_classes_match_rqlite() {
 }
 
 #[test]
-fn invalid_utf8_is_replaced_per_byte() {
-    let statements = parse_statements(b"[\"a\xff\xe2\x82b\"]").unwrap();
-    assert_eq!(statements[0].sql, "a\u{fffd}\u{fffd}\u{fffd}b");
+fn number_that_would_change_is_rejected() {
+    for number in [
+        "1e400",
+        "-1e-400",
+        "9223372036854775809",
+        "18446744073709551615",
+    ] {
+        let parsed = parse_statements(format!("[[\"SQL\",{number}]]").as_bytes());
+        assert_eq!(parsed, Err(ParseError::Number(number.to_owned())));
+    }
+}
+
+/// SQLite is the oracle for the number of a statement's parameters.
+#[test]
+fn surplus_values_are_counted_as_sqlite_counts_parameters() {
+    let terms = [
+        "?",
+        "?1",
+        "?4",
+        "?2x",
+        ":a",
+        "@a",
+        "$a",
+        ":A",
+        "$a::b",
+        "$a(;?')",
+        ":\u{e9}",
+        "#a",
+        ":1",
+        "'?'",
+        "'it''s :a;'",
+        "1 AS \"?\"",
+        "1 AS [:a]",
+        "1 AS a$b",
+        "1/*?;*/",
+        "1--?\n",
+        "x'3f'",
+    ];
+    let connection = rusqlite::Connection::open_in_memory().unwrap();
+    let mut random = Random::new(seed());
+    for _ in 0..2000 {
+        let mut statement = Statement {
+            sql: String::new(),
+            parameters: Vec::new(),
+        };
+        let value = Parameter {
+            name: None,
+            value: Value::Null,
+        };
+        for _ in 0..=random.below(3) {
+            let chosen = (0..=random.below(5)).map(|_| terms[random.below(terms.len())]);
+            let sql = format!("SELECT {};", chosen.collect::<Vec<_>>().join(","));
+            let count = connection.prepare(&sql).unwrap().parameter_count();
+            statement.parameters.extend(vec![value.clone(); count]);
+            statement.sql.push_str(&sql);
+        }
+        assert_eq!(statement.check_values(), Ok(()), "{}", statement.sql);
+        statement.parameters.push(value);
+        assert!(statement.check_values().is_err(), "{}", statement.sql);
+    }
 }
 
 #[test]
-fn unpaired_surrogates_are_replaced() {
-    let table = [
-        (r#"["a\ud800b"]"#, "a\u{fffd}b"),
-        (
-            r#"["\uDfff\ud83d\ude00\ud83d"]"#,
-            "\u{fffd}\u{1f600}\u{fffd}",
-        ),
-        (r#"["\ud800\u00e9\ud800\n"]"#, "\u{fffd}\u{e9}\u{fffd}\n"),
-        (r#"["\\ud800\udc00"]"#, "\\ud800\u{fffd}"),
-        ("[\"\u{e9}\\ud800\u{e9}\"] garbage", "\u{e9}\u{fffd}\u{e9}"),
-    ];
-    for (body, sql) in table {
-        let statements = parse_statements(body.as_bytes()).unwrap();
-        assert_eq!(statements[0].sql, sql, "{body}");
+fn text_that_is_not_unicode_is_rejected() {
+    assert_eq!(
+        parse_statements(b"[\"caf\xe9\"]"),
+        Err(ParseError::Encoding(5))
+    );
+    assert_eq!(plain_statement(b"caf\xe9"), Err(ParseError::Encoding(3)));
+    assert_eq!(
+        Parameters::parse("q=caf%E9").unwrap_err(),
+        ParameterError::Encoding
+    );
+    for body in [
+        r#"["a\ud800b"]"#,
+        r#"["\uDfff\ud83d\ude00"]"#,
+        r#"["\\ud800\udc00"]"#,
+    ] {
+        assert_eq!(
+            parse_statements(body.as_bytes()),
+            Err(ParseError::Surrogate),
+            "{body}"
+        );
     }
+    let pair = parse_statements(br#"["\ud83d\ude00"]"#).unwrap();
+    assert_eq!(pair[0].sql, "\u{1f600}");
     for body in [
         r#"["\ud800"#,
         r#"["\ud800\x"]"#,
@@ -226,6 +291,22 @@ fn invalid_query_parameters_use_rqlite_messages() {
             "fmt=sqlite",
             "fmt cannot be \"sqlite\"; valid values are binary, delete, sql",
         ),
+        (
+            "queue=flase",
+            "queue cannot be \"flase\"; valid values are true, false",
+        ),
+        (
+            "errors=v3",
+            "errors cannot be \"v3\"; valid values are v1, v2",
+        ),
+        (
+            "atomic&transaction=false",
+            "transaction is given more than once, with different values; pass it once",
+        ),
+        (
+            "level=none&level=strong",
+            "level is given more than once, with different values; pass it once",
+        ),
         ("q=", "query parameter not set"),
         ("q", "query parameter not set"),
     ];
@@ -244,11 +325,12 @@ fn invalid_query_parameters_use_rqlite_messages() {
 
 #[test]
 fn query_parameters_are_parsed() {
-    let query = "pretty=false&&transaction&timeout=1.5s&timeout=x&unknown=%41&db_timeout=50ms\
+    let query = "pretty=1&&atomic&timeout=1.5s&queue=False&timeout=1.5s&unknown=%41&db_timeout=50ms\
                  &q=SELECT+%271%27%3B&freshness=1s&freshness_strict&Timings&retries=-3";
     let parameters = Parameters::parse(query).unwrap();
     assert!(parameters.flag("pretty") && parameters.flag("transaction"));
     assert!(!parameters.flag("timings") && !parameters.flag("associative"));
+    assert_eq!(parameters.switch("queue"), Some(false));
     assert_eq!(parameters.timeout, Duration::from_millis(1500));
     let cut = parameters.clone().within(Duration::from_secs(1));
     assert_eq!(cut.timeout, Duration::from_secs(1));
@@ -263,12 +345,16 @@ fn query_parameters_are_parsed() {
     for (query, index_min) in [
         ("raft_index", 0),
         ("raft_index=true", 0),
+        ("raft_index=0", 0),
         ("raft_index=7", 7),
     ] {
         let parameters = Parameters::parse(query).unwrap();
         assert!(parameters.flag("raft_index"), "{query}");
         assert_eq!(parameters.index_min, index_min, "{query}");
     }
+
+    let off = Parameters::parse("raft_index=false&freshness_strict=0&strict_quotes=off").unwrap();
+    assert!(!off.flag("raft_index") && off.has_strict_quotes() == Some(false));
 
     let defaults = Parameters::parse("db_timeout=0").unwrap();
     assert_eq!(defaults.timeout, Duration::from_secs(30));
@@ -280,7 +366,8 @@ fn query_parameters_are_parsed() {
     );
 
     for (query, level) in [
-        ("", RequestedLevel::Fixed(Level::Weak)),
+        ("", RequestedLevel::Unspecified),
+        ("level=weak", RequestedLevel::Fixed(Level::Weak)),
         ("level=none", RequestedLevel::Fixed(Level::None)),
         ("level=Strong", RequestedLevel::Fixed(Level::Strong)),
         (
@@ -288,7 +375,7 @@ fn query_parameters_are_parsed() {
             RequestedLevel::Fixed(Level::Linearizable),
         ),
         ("level=auto", RequestedLevel::Auto),
-        ("level=", RequestedLevel::Fixed(Level::Weak)),
+        ("level=", RequestedLevel::Unspecified),
     ] {
         assert_eq!(Parameters::parse(query).unwrap().level(), level, "{query}");
     }

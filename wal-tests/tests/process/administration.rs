@@ -65,10 +65,10 @@ fn redirect_points_to_leader_with_path_and_query() {
         ("POST", "/db/query?level=strong&redirect", "[\"SELECT 1\"]"),
         (
             "POST",
-            "/db/execute?pretty&redirect&x=%20y",
+            "/db/execute?pretty&redirect&key=%20y",
             "[\"SELECT 1\"]",
         ),
-        ("POST", "/db/request/x?redirect", "[\"SELECT 1\"]"),
+        ("POST", "/db/request/?redirect", "[\"SELECT 1\"]"),
         ("DELETE", "/remove?redirect", "{\"id\":\"nobody\"}"),
         ("GET", "/db/backup?fmt=sql&redirect", ""),
         ("POST", "/db/load?redirect", "CREATE TABLE elsewhere(a)"),

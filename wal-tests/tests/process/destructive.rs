@@ -28,7 +28,7 @@ fn destructive_endpoints_reject_mistyped_urls() {
         ("/db/load?Tables=p", "unknown parameter"),
         ("/db/load?tables%5B%5D=p", "unknown parameter"),
         ("/db/load??tables=p", "unknown parameter"),
-        ("/db/load?pretty=1?tables=p", "separate parameters"),
+        ("/db/load?key=1?tables=p", "separate parameters"),
         ("/db/load&tables=p", "unexpected text"),
         ("/db/load/p", "unexpected text"),
         ("/db/load?tables=", "`tables`"),

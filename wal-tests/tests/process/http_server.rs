@@ -136,7 +136,8 @@ fn served_by_header_names_the_executing_node() {
         for (path, body, served_by) in [
             ("/db/execute", insert, through.as_str()),
             ("/db/request", insert, through),
-            ("/db/query", select, through),
+            ("/db/query", select, asked),
+            ("/db/query?level=weak", select, through),
             ("/db/query?level=strong", select, through),
             ("/db/query?level=none", select, asked),
         ] {

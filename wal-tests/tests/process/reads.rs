@@ -218,6 +218,45 @@ fn paused_leader_sends_at_most_one_stale_weak_read() {
     cluster.assert_healthy_logs();
 }
 
+/// A leader whose machine was suspended still trusts its lease, so a current read cannot rely on it.
+#[test]
+fn read_without_a_level_needs_a_quorum_and_is_current() {
+    let mut cluster = counted_cluster_with_replica();
+    let leader = cluster.wait_leader();
+    let rounds = |cluster: &ProcessCluster| {
+        let vars = cluster
+            .client()
+            .json(cluster.address(leader), "/debug/vars");
+        vars.unwrap()["store"]["read_index_rounds"]
+            .as_u64()
+            .unwrap()
+    };
+    let paths = [
+        "/db/query",
+        "/db/request",
+        "/db/query?freshness=1h",
+        "/db/query?level=auto",
+    ];
+    let mut value = 0;
+    for node in [leader, (leader + 1) % 3, 3] {
+        // On a read replica, `auto` asks for local data.
+        for path in &paths[..if node == 3 { 3 } else { 4 }] {
+            value += 1;
+            let raise = json!([["UPDATE counter SET n = ?", value]]);
+            let _ = cluster
+                .client()
+                .execute(cluster.address(leader), &raise)
+                .expect_success();
+            let before = rounds(&cluster);
+            let read = cluster
+                .client()
+                .write(cluster.address(node), path, &json!([READ]));
+            assert_eq!(read.expect_success().rows(0), [[value]], "{path} on {node}");
+            assert!(rounds(&cluster) > before, "{path} on {node}");
+        }
+    }
+}
+
 #[test]
 fn resumed_node_is_ready_only_after_catching_up() {
     let mut cluster = counted_cluster(3);

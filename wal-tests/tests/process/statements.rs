@@ -1,6 +1,8 @@
 //! rqlite-compatible statement behaviour that spans several layers: qualified columns, `/db/sql`,
 //! timeouts, transactions and dumps, through every endpoint.
 
+mod fidelity;
+
 use serde_json::json;
 use wal_tests::client::Response;
 use wal_tests::cluster::{Formation, ProcessCluster};
@@ -315,7 +317,7 @@ fn non_json_values_do_not_break_response() {
         (
             "/db/query",
             "SELECT 9e999 AS a, -9e999 AS b, 1 AS c",
-            r#"{"columns":["a","b","c"],"types":["real","real","integer"],"values":[[null,null,1]]}"#,
+            r#"{"columns":["a","b","c"],"types":["real","real","integer"],"values":[["Infinity","-Infinity",1]]}"#,
         ),
         (
             "/db/query?blob_array",
@@ -335,7 +337,7 @@ fn non_json_values_do_not_break_response() {
         &cluster,
         "/db/execute",
         "INSERT INTO foo(id, age) VALUES(5, 9e999) RETURNING age",
-        r#"{"columns":["age"],"types":["integer"],"values":[[null]]}"#,
+        r#"{"columns":["age"],"types":["integer"],"values":[["Infinity"]]}"#,
     );
     check(
         &cluster,

@@ -22,15 +22,13 @@ use crate::status::text;
 
 /// Prints the feed until it ends, stdout is closed, or an error occurs that retrying cannot fix.
 pub(super) fn print(cluster: &Cluster, flags: &ChangesFlags) -> Result<(), ClientError> {
-    if let Some(tables) = &flags.tables {
-        warn_of_missing_tables(cluster, tables);
-    }
     let default = if flags.follow { "now" } else { "start" };
     let mut feed = Feed {
         cluster,
         flags,
         position: flags.from.clone().unwrap_or_else(|| default.to_owned()),
         is_connected: false,
+        allows_missing: flags.allow_missing,
     };
     // A mistyped address should fail at once, so retries begin after the first response.
     let mut may_retry = false;
@@ -59,34 +57,6 @@ pub(super) fn print(cluster: &Cluster, flags: &ChangesFlags) -> Result<(), Clien
     }
 }
 
-/// Points out misspelled names. Does nothing if the lookup fails, as it does without the `query`
-/// permission. A missing table is not an error: it may have been dropped, or be created later.
-fn warn_of_missing_tables(cluster: &Cluster, tables: &[String]) {
-    let sql =
-        percent_encode("SELECT json_group_array(name) FROM sqlite_schema WHERE type = 'table'");
-    let response = cluster
-        .json(&format!("/db/query?level=none&q={sql}"))
-        .unwrap_or_default();
-    let names = response["results"][0]["values"][0][0]
-        .as_str()
-        .unwrap_or_default();
-    let Ok(existing) = serde_json::from_str::<Vec<String>>(names) else {
-        return;
-    };
-    for name in tables
-        .iter()
-        .map(|name| name.trim())
-        .filter(|name| !name.is_empty())
-    {
-        if !existing
-            .iter()
-            .any(|table| table.eq_ignore_ascii_case(name))
-        {
-            warn(format!("the table {name:?} does not exist now"));
-        }
-    }
-}
-
 /// Whether another attempt, possibly on another node, can succeed.
 fn is_transient(error: &ClientError) -> bool {
     match error {
@@ -104,6 +74,8 @@ struct Feed<'a> {
     position: String,
     /// Whether a node accepted the current request.
     is_connected: bool,
+    /// Whether a selected table need not exist. One that a node has accepted may be dropped later.
+    allows_missing: bool,
 }
 
 impl Feed<'_> {
@@ -113,6 +85,9 @@ impl Feed<'_> {
         if let Some(tables) = &self.flags.tables {
             path = format!("{path}&tables={}", percent_encode(&tables.join(",")));
         }
+        if self.allows_missing {
+            path.push_str("&allow_missing");
+        }
         if self.flags.follow {
             path.push_str("&follow");
             self.cluster.learn_members()?;
@@ -121,6 +96,7 @@ impl Feed<'_> {
             .cluster
             .download(&path, |response| Ok(response.into_body()))?;
         self.is_connected = true;
+        self.allows_missing = true;
         let mut body = BufReader::with_capacity(
             CHUNK_BYTES,
             WatchedBody {

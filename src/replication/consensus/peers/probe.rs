@@ -36,11 +36,11 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Returns the read index of an idle named group without asking openraft, whose own lease has
-    /// expired there. The read index is the last log entry, provided that it is applied and comes
-    /// from the leader of this node's current vote.
+    /// Returns the read index of an idle group without asking openraft. That takes two thread
+    /// handoffs, and in an idle named group openraft's own lease has expired. The read index is the
+    /// last log entry, provided that it is applied and comes from the leader of this node's current
+    /// vote.
     pub(crate) fn quiet_index(&self) -> Option<LogId> {
-        self.shares_heartbeats.then_some(())?;
         let applied = self.applied_state.positions().applied?;
         let index = log_id_of(applied);
         (self.log.last()? == applied && self.log.vote()?.leader_id == index.leader_id)

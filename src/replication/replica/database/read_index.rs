@@ -40,6 +40,20 @@ pub(crate) async fn catch_up_with_leader(
     }
 }
 
+/// Like [`catch_up_with_leader`], but returns `false` if this node does not apply the read index
+/// within `wait`, as while it receives a snapshot or has a full disk, or if the leader changes.
+pub(super) async fn is_caught_up_within(
+    slot: &Slot,
+    index_key: &ReadIndexKey,
+    confirmed_by: Instant,
+    wait: Duration,
+) -> Result<bool, RequestError> {
+    let confirmed = read_index(slot, index_key, confirmed_by).await?;
+    let replica = slot.replica()?;
+    let reached = replica.reads.reach(confirmed, Instant::now() + wait).await;
+    Ok(reached == Ok(true))
+}
+
 /// Returns a log position that covers every write acknowledged before the call.
 pub(super) async fn read_index(
     slot: &Slot,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::Database;
-use super::read_index::catch_up_with_leader;
+use super::read_index::{catch_up_with_leader, is_caught_up_within};
 use super::routing::{NoLeaderPolicy, route_to_leader, run_on_leader};
 use crate::forwarding::messages::{Operation, OperationResult, ReadPurpose};
 use crate::forwarding::request_key::RequestKey;
@@ -107,10 +107,11 @@ impl Database {
         .await
     }
 
-    /// Serves a linearizable read on this node, whether or not it is the leader.
+    /// Serves a linearizable read on this node, whether or not it is the leader. If the request
+    /// allows it, a node that lags passes the read to the leader.
     async fn read_linearizable(
         &self,
-        read: SqlRequest,
+        mut read: SqlRequest,
         deadline: Instant,
     ) -> Result<SqlResponse, RequestError> {
         let purpose = match read.program.kind() {
@@ -119,10 +120,20 @@ impl Database {
         };
         let index_key = ReadIndexKey {
             purpose,
-            caller: read.caller,
+            caller: read.caller.clone(),
         };
         let confirm_timeout = read.confirm_timeout.unwrap_or(read.timeout);
-        catch_up_with_leader(&self.slot, &index_key, confirm_timeout, deadline).await?;
+        if let Some(wait) = read.catch_up_timeout {
+            let confirmed_by = deadline.min(Instant::now() + confirm_timeout);
+            // The leader needs some of the time too.
+            let wait = wait.min(read.timeout / 2);
+            if !is_caught_up_within(&self.slot, &index_key, confirmed_by, wait).await? {
+                read.timeout = deadline.saturating_duration_since(Instant::now());
+                return Box::pin(self.run_routed(&read)).await;
+            }
+        } else {
+            catch_up_with_leader(&self.slot, &index_key, confirm_timeout, deadline).await?;
+        }
         let replica = self.slot.replica()?;
         replica.restore.check_readable()?;
         replica.reads.applied(read.index_min, deadline).await?;

@@ -15,7 +15,7 @@ use wallaby_host::{DatabaseError, RestorePoint, Seed, TokenAccess};
 use wallaby_runtime::auth::{SessionLevel, SessionOptions};
 use wallaby_transport::GroupId;
 
-use crate::encoding::duration;
+use crate::encoding::{boolean, duration, keys};
 
 /// The only one of Turso's groups. With others, a filtered list would have too many databases.
 pub(crate) const GROUP: &str = "default";
@@ -123,7 +123,7 @@ pub(crate) fn restore_point(body: &[u8]) -> Result<RestorePoint, DatabaseError> 
 
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, DatabaseError> {
     let rejected = |error| format!("the request body is invalid or not supported: {error}");
-    serde_json::from_slice(body).map_err(|error| DatabaseError::Invalid(rejected(error)))
+    keys::from_slice(body).map_err(|error| DatabaseError::Invalid(rejected(error)))
 }
 
 pub(crate) fn check_group(group: Option<&str>) -> Result<(), DatabaseError> {
@@ -197,11 +197,9 @@ pub(crate) fn grace_period(text: Option<&str>) -> Result<Option<Duration>, Datab
 
 /// Parses a parameter that is on if it has no value.
 pub(crate) fn switch(name: &str, value: Option<&str>) -> Result<bool, DatabaseError> {
-    match value {
-        None | Some("false") => Ok(false),
-        Some("" | "true") => Ok(true),
-        Some(other) => Err(invalid(name, other, "true or false")),
-    }
+    value.map_or(Ok(false), |text| {
+        boolean::parse(text).ok_or_else(|| invalid(name, text, "true or false"))
+    })
 }
 
 fn size_limit<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {

@@ -1,6 +1,6 @@
 //! Parses request bodies into statements with parameters.
 //!
-//! A body is one JSON array, and trailing data is ignored. Each element is one statement:
+//! A body is exactly one JSON array, in UTF-8. Each element is one statement:
 //!
 //! | Element | Meaning |
 //! |---|---|
@@ -11,7 +11,8 @@
 //! | JSON value | Bound as |
 //! |---|---|
 //! | integer that fits 64 bits, signed | INTEGER |
-//! | any other number | REAL |
+//! | larger integer that a double holds without losing a digit | REAL |
+//! | number with a fraction or an exponent, in the range of a double | REAL |
 //! | `true`, `false` | INTEGER 1, 0 |
 //! | `null` | NULL |
 //! | string `x'..'` or `X'..'` of whole hexadecimal bytes, spaces around it ignored | BLOB |
@@ -23,20 +24,43 @@
 use serde::Deserialize;
 use serde_json::{Number, Value as Json};
 
-use wallaby_sql::{Parameter, Statement, Value};
+use wallaby_sql::{Parameter, Statement, SurplusValue, Value};
+
+use crate::encoding::keys::{self, KeyError};
 
 /// Why a request body is invalid. The status is 400, and the messages match rqlite's where rqlite
 /// has the same error.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ParseError {
+    /// The byte at this offset is not part of valid UTF-8.
+    #[error(
+        "the request body is not valid UTF-8 at byte {0}; convert it to UTF-8, and send other \
+         bytes as a BLOB"
+    )]
+    Encoding(usize),
+    /// A string has the escape of half a character.
+    #[error(
+        "a string has an unpaired surrogate such as \\ud83d, which is not text; send whole \
+         characters, or a BLOB"
+    )]
+    Surrogate,
+    /// Something follows the array.
+    #[error("the request body continues after its JSON array; put all statements in one array")]
+    Trailing,
+    /// An object has ambiguous keys.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// The statement with this number, from 1, has a value that would be ignored.
+    #[error("statement {0}: {1}")]
+    Surplus(usize, SurplusValue),
     /// Not JSON, or nested too deeply.
     #[error("invalid JSON body")]
     Json,
     /// An empty array.
     #[error("no statements")]
     NoStatements,
-    /// A number beyond the range of a double.
-    #[error("invalid number {0}")]
+    /// A number that neither an integer nor a double can hold.
+    #[error("invalid number {0}: SQLite cannot store it unchanged; send it as a string")]
     Number(String),
     /// Valid JSON, but not an array of statements.
     #[error("invalid request")]
@@ -57,12 +81,27 @@ pub fn is_plain_text(content_type: &str) -> bool {
 }
 
 /// Converts a plain-text body into a single statement.
-#[must_use]
-pub fn plain_statement(body: &[u8]) -> Vec<Statement> {
-    vec![Statement {
-        sql: String::from_utf8_lossy(body).into_owned(),
+///
+/// # Errors
+/// [`ParseError::Encoding`].
+pub fn plain_statement(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
+    Ok(vec![Statement {
+        sql: utf8(body)?.to_owned(),
         parameters: Vec::new(),
-    }]
+    }])
+}
+
+/// Passes on statements whose every value has a parameter. This is checked before any of them runs,
+/// because a text can have several statements, and a queued write reports no error.
+///
+/// # Errors
+/// [`ParseError::Surplus`].
+pub fn check_values(statements: Vec<Statement>) -> Result<Vec<Statement>, ParseError> {
+    for (position, statement) in statements.iter().enumerate() {
+        let checked = statement.check_values();
+        checked.map_err(|error| ParseError::Surplus(position + 1, error))?;
+    }
+    Ok(statements)
 }
 
 /// Parses the statements of a JSON body.
@@ -74,7 +113,7 @@ pub fn parse_statements(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
     if body.len() > VALUES_MAX && ValueCounter::default().count(body) > VALUES_MAX {
         return Err(ParseError::TooMany(VALUES_MAX));
     }
-    let elements = match first_value(body)? {
+    let elements = match parse_json(body)? {
         Json::Array(elements) if elements.is_empty() => return Err(ParseError::NoStatements),
         Json::Array(elements) => elements,
         _ => return Err(ParseError::RequestKind),
@@ -117,25 +156,32 @@ impl ValueCounter {
     }
 }
 
-/// Parses the first JSON value of a body. As in Go, invalid UTF-8 bytes and escapes of lone
-/// surrogates become U+FFFD instead of making the body invalid.
-fn first_value(body: &[u8]) -> Result<Json, ParseError> {
-    let parse = |text: &str| {
-        let mut source = serde_json::Deserializer::from_str(text);
-        Json::deserialize(&mut source).map_err(|_| ParseError::Json)
+fn utf8(body: &[u8]) -> Result<&str, ParseError> {
+    str::from_utf8(body).map_err(|error| ParseError::Encoding(error.valid_up_to()))
+}
+
+/// Parses a body as one JSON value, without dropping or replacing any part of it.
+fn parse_json(body: &[u8]) -> Result<Json, ParseError> {
+    let text = utf8(body)?;
+    let mut source = serde_json::Deserializer::from_str(text);
+    let Ok(json) = Json::deserialize(&mut source) else {
+        let repaired = without_lone_surrogates(text);
+        let is_surrogate = repaired.is_some_and(|it| serde_json::from_str::<Json>(&it).is_ok());
+        return Err(if is_surrogate {
+            ParseError::Surrogate
+        } else {
+            ParseError::Json
+        });
     };
-    let read = |text: &str| {
-        parse(text).or_else(|error| parse(&without_lone_surrogates(text).ok_or(error)?))
-    };
-    if let Ok(text) = std::str::from_utf8(body) {
-        return read(text);
+    if source.end().is_err() {
+        return Err(if json.is_array() {
+            ParseError::Trailing
+        } else {
+            ParseError::RequestKind
+        });
     }
-    let mut text = String::with_capacity(body.len());
-    for chunk in body.utf8_chunks() {
-        text.push_str(chunk.valid());
-        text.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
-    }
-    read(&text)
+    keys::check(body)?;
+    Ok(json)
 }
 
 /// Replaces escapes of lone surrogates with `\ufffd`. Returns `None` if there are none.
@@ -214,15 +260,23 @@ fn value(json: Json) -> Result<Value, ParseError> {
     })
 }
 
-fn numeric(number: &Number) -> Result<Value, ParseError> {
+/// Converts a number, unless that changes more than the rounding of a fraction.
+pub(crate) fn numeric(number: &Number) -> Result<Value, ParseError> {
     let text = number.as_str();
     if let Ok(integer) = text.parse::<i64>() {
         return Ok(Value::Integer(integer));
     }
-    match text.parse::<f64>() {
-        Ok(real) if real.is_finite() => Ok(Value::Real(real)),
-        _ => Err(ParseError::Number(original_notation(text))),
-    }
+    let is_kept = |real: &f64| {
+        if !text.contains(['.', 'e', 'E']) {
+            // JavaScript and Go write a large double as its shortest digits, padded with zeros.
+            return real.to_string() == text || format!("{real:.0}") == text;
+        }
+        let mut digits = text.bytes().take_while(|byte| !matches!(byte, b'e' | b'E'));
+        real.is_finite() && (*real != 0.0 || !digits.any(|digit| matches!(digit, b'1'..=b'9')))
+    };
+    let real = text.parse().ok().filter(is_kept);
+    real.map(Value::Real)
+        .ok_or_else(|| ParseError::Number(original_notation(text)))
 }
 
 /// Removes the `+` that `serde_json` inserts into unsigned exponents, which most clients send.

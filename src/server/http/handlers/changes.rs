@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `from` | `start`, `now` or a position; the header `Last-Event-ID` overrides it |
 //! | `tables=a,b` | only the events of these tables |
-//! | `follow` | wait for commits, unless `false` or `0`; implied by `Accept: text/event-stream` |
+//! | `allow_missing` | accept names in `tables` that do not exist; implied by `Last-Event-ID` |
+//! | `follow` | wait for commits; the default with `Accept: text/event-stream` |
 //! | `int64=string` | write the integers that JavaScript would round as text |
 //! | `timeout` | how long to wait for the leader before the response starts |
 //!
@@ -12,6 +13,8 @@
 //! costs a page of the log, one batch of events and the connection's send buffer. The first two are
 //! charged to the response budget, and so is a large row before it is read. A failure after the
 //! headers is reported in a last message, with the position to resume from.
+
+mod selection;
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -84,32 +87,44 @@ pub(crate) async fn feed(
     };
     let context = RequestContext::of(&request);
     let client = server.client_id(&request);
-    let is_on = |value: &str| value != "0" && !value.eq_ignore_ascii_case("false");
-    let follows = format.is_event_stream || parameters.text("follow").is_some_and(is_on);
-    let opening = server.database.changes(FeedRequest {
+    let follows = parameters
+        .switch("follow")
+        .unwrap_or(format.is_event_stream);
+    let selected = FeedRequest {
         start,
         tables: parameters.tables(),
         follows,
         consumer: Consumer::Client(caller),
         timeout: parameters.timeout,
-    });
-    let feed = match opening.await {
+    };
+    let feed = match server.database.changes(selected.clone()).await {
         Ok(feed) => feed,
         Err(error) => return error_response(status(&error), &message(&server.database, &error)),
     };
+    let mut lease = server.responses.lease(client, context.holder());
+    // A browser reconnects by itself, and must get past a table that has been dropped since.
+    let is_resumed = request
+        .headers()
+        .get(LAST_EVENT_ID)
+        .is_some_and(|id| !id.is_empty());
+    if !parameters.switch("allow_missing").unwrap_or(is_resumed)
+        && let Err(error) = selection::check(&server.database, selected, &mut lease).await
+    {
+        return error.response(&server.database);
+    }
     context.allow_slow_reading();
     let mut sender = FeedSender {
         database: server.database.clone(),
         feed,
         format,
         follows,
-        lease: server.responses.lease(client, context.holder()),
+        lease,
         context,
         pending: Vec::new().into_iter(),
         output: Output::default(),
         last_sent: None,
     };
-    if let Err(error) = sender.charge(&[]) {
+    if let Err(error) = charge(&mut sender.lease, &sender.feed, &[]) {
         return error_response(status(&error), &message(&server.database, &error));
     }
     let chunks = stream::unfold(Some(sender), |sender| async move {
@@ -149,7 +164,7 @@ pub(crate) async fn set_capture(
         .await;
     match set.and_then(|()| server.database.monitor().change_status()) {
         Ok(status) => respond::json(StatusCode::OK, json!(section(&status)).to_string()),
-        Err(error) => error_response(respond::status(&error), &error.to_string()),
+        Err(error) => error_response(respond::status(&error), &error.message()),
     }
 }
 
@@ -158,7 +173,7 @@ fn parse(
     headers: &HeaderMap,
 ) -> Result<(FeedStart, FeedFormat), InvalidRequest> {
     // Ignoring this misspelling would send the changes of all tables.
-    if parameters.flag("table") {
+    if parameters.text("table").is_some() {
         return Err(InvalidRequest::Table);
     }
     let resumed = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty());
@@ -224,6 +239,25 @@ fn message(database: &Database, error: &FeedError) -> String {
 
 fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     respond::json(status, json!({ "error": message }).to_string())
+}
+
+/// Charges the memory that `feed` will hold if the client stops reading after `batch`. It
+/// does not wait, because the feed holds some of that memory already.
+fn charge(lease: &mut Lease, feed: &ChangeFeed, batch: &[ChangeEvent]) -> Result<(), FeedError> {
+    let events = batch
+        .iter()
+        .map(|event| ENVELOPE_BYTES + event.change.values_bytes());
+    let bytes = feed.buffered_bytes() + events.sum::<usize>();
+    if bytes < UNCHARGED_BYTES {
+        lease.release();
+        return Ok(());
+    }
+    let bytes = (bytes + CHUNKS_BYTES).next_multiple_of(UNIT_BYTES);
+    lease.try_cover(bytes).map_err(|_| {
+        let reason = "too many large responses and change feeds are waiting for clients to \
+            read them; resume later, or on another node";
+        RequestError::Busy(reason.to_owned()).into()
+    })
 }
 
 /// Turns a feed into the chunks of a response body.
@@ -305,30 +339,11 @@ impl FeedSender {
             }
             batch = self.feed.next() => {
                 let batch = batch?;
-                self.charge(batch.as_deref().unwrap_or_default())?;
+                charge(&mut self.lease, &self.feed, batch.as_deref().unwrap_or_default())?;
                 return Ok(batch);
             }
         };
         Err(FeedError::Request(error))
-    }
-
-    /// Charges the memory that the feed will hold if the client stops reading after `batch`. It
-    /// does not wait, because the feed holds some of that memory already.
-    fn charge(&mut self, batch: &[ChangeEvent]) -> Result<(), FeedError> {
-        let events = batch
-            .iter()
-            .map(|event| ENVELOPE_BYTES + event.change.values_bytes());
-        let bytes = self.feed.buffered_bytes() + events.sum::<usize>();
-        if bytes < UNCHARGED_BYTES {
-            self.lease.release();
-            return Ok(());
-        }
-        let bytes = (bytes + CHUNKS_BYTES).next_multiple_of(UNIT_BYTES);
-        self.lease.try_cover(bytes).map_err(|_| {
-            let reason = "too many large responses and change feeds are waiting for clients to \
-                read them; resume later, or on another node";
-            RequestError::Busy(reason.to_owned()).into()
-        })
     }
 
     /// Moves about one chunk of the pending events to the output.

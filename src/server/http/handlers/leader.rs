@@ -17,6 +17,7 @@ use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::RequestError;
 
 use crate::encoding::json;
+use crate::encoding::keys::{self, KeyError};
 use crate::handlers::nodes;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
@@ -92,6 +93,8 @@ enum JsonError {
     #[error("json: cannot unmarshal {0} into Go value of type struct")]
     NotAnObject(&'static str),
     /// `id` has this JSON type instead of being a string.
+    #[error(transparent)]
+    Key(#[from] KeyError),
     #[error("json: cannot unmarshal {0} into Go struct field .id of type string")]
     IdNotAString(&'static str),
 }
@@ -102,6 +105,7 @@ fn successor(body: &[u8]) -> Result<Option<String>, JsonError> {
         return Ok(None);
     }
     let parsed: Value = serde_json::from_slice(body).map_err(|error| syntax_error(body, &error))?;
+    keys::check(body)?;
     match parsed {
         Value::Null => Ok(None),
         Value::Object(mut fields) => match fields.remove("id") {

@@ -158,7 +158,7 @@ fn envelope(parameters: &Parameters, elapsed: Duration) -> Envelope {
 
 /// The client's timeout, or else a default that grows with the upload.
 fn timeout(parameters: &Parameters, upload: &Upload) -> Duration {
-    if parameters.flag("timeout") {
+    if parameters.text("timeout").is_some() {
         return parameters.timeout;
     }
     parameters.timeout + upload.load_time_max()
@@ -169,21 +169,14 @@ fn timeout(parameters: &Parameters, upload: &Upload) -> Duration {
 enum OptionsError {
     #[error("`tables` is empty; list the tables to load, or omit it to replace the whole database")]
     EmptyTables,
-    #[error("`replace` must be true or false")]
-    InvalidReplace,
 }
 
 fn options(parameters: &Parameters) -> Result<LoadOptions, OptionsError> {
     let tables = parameters.tables();
-    if parameters.flag("tables") && tables.is_empty() {
+    if parameters.text("tables").is_some() && tables.is_empty() {
         return Err(OptionsError::EmptyTables);
     }
-    let replace = match parameters.text("replace") {
-        None => None,
-        Some("" | "true") => Some(true),
-        Some("false") => Some(false),
-        Some(_) => return Err(OptionsError::InvalidReplace),
-    };
+    let replace = parameters.switch("replace");
     Ok(LoadOptions { tables, replace })
 }
 

@@ -18,6 +18,7 @@ use wallaby_host::DatabaseError;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::requests::RequestError;
 
+use crate::encoding::keys;
 use crate::handlers::leader::BODY_BYTES_MAX;
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
@@ -78,7 +79,7 @@ fn not_drained(error: &DatabaseError) -> Response<Body> {
 
 /// Parses the member name and the `force` flag. Returns `None` for an invalid body.
 pub(crate) fn target(body: &[u8]) -> Option<(String, bool)> {
-    let Ok(Value::Object(mut fields)) = serde_json::from_slice(body) else {
+    let Ok(Value::Object(mut fields)) = keys::from_slice(body) else {
         return None;
     };
     let Some(Value::String(name)) = fields.remove("id") else {

@@ -45,6 +45,9 @@ pub(crate) const RAFT_INDEX: HeaderName = HeaderName::from_static("x-wallaby-raf
 /// this runtime worker for milliseconds.
 const INLINE_BODY_BYTES_MAX: usize = 256 * 1024;
 
+/// How long a read that names no level waits for a lagging node, before the leader serves it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(250);
+
 #[expect(
     clippy::too_many_lines,
     reason = "the steps of one request read best in sequence"
@@ -272,9 +275,14 @@ async fn statements(
     let key = name.map(|name| IdempotencyKey::new(caller, name.as_bytes(), &[&variant, &body]));
     let body_bytes = body.len();
     if plain {
-        return Ok((request::plain_statement(&body), key, lease));
+        let statements = request::plain_statement(&body);
+        let statements = statements.map_err(|error| bad_request(error.to_string()))?;
+        return Ok((statements, key, lease));
     }
-    let parse = move || (request::parse_statements(&body), lease);
+    let parse = move || {
+        let parsed = request::parse_statements(&body);
+        (parsed.and_then(request::check_values), lease)
+    };
     let (parsed, lease) = offload(body_bytes, parse).await;
     match parsed {
         Ok(statements) => Ok((statements, key, lease)),
@@ -295,8 +303,8 @@ fn is_queued(kind: RequestKind, parameters: &Parameters) -> bool {
 fn level(database: &Database, parameters: &Parameters) -> Level {
     match parameters.level() {
         RequestedLevel::Fixed(level) => level,
-        RequestedLevel::Auto if !database.monitor().is_non_voter() => Level::Weak,
-        RequestedLevel::Auto => Level::None,
+        RequestedLevel::Auto if database.monitor().is_non_voter() => Level::None,
+        RequestedLevel::Auto | RequestedLevel::Unspecified => Level::Linearizable,
     }
 }
 
@@ -323,7 +331,9 @@ async fn run_program(
 ) -> Result<SqlResponse, RequestError> {
     let kind = request.kind;
     let timeout = parameters.timeout;
+    let is_fixed = matches!(parameters.level(), RequestedLevel::Fixed(_));
     let request = SqlRequest {
+        catch_up_timeout: (!is_fixed).then_some(CATCH_UP_TIMEOUT),
         caller,
         key,
         freshness: parameters.freshness,

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use crate::encoding::keys;
 use crate::encoding::request::without_lone_surrogates;
 use crate::hrana::api::Api;
 use crate::hrana::error::ProtocolError;
@@ -177,11 +178,11 @@ impl Pipeline {
     /// Fails if the body is not JSON of the expected structure.
     pub fn parse(api: Api, body: &[u8]) -> Result<Self, ProtocolError> {
         // JavaScript can cut a string inside an emoji. A local file stores U+FFFD for that half.
-        let body: Body = serde_json::from_slice(body).or_else(|error| {
+        let body: Body = keys::from_slice(body).or_else(|error| {
             let repaired = std::str::from_utf8(body)
                 .ok()
                 .and_then(without_lone_surrogates);
-            serde_json::from_str(&repaired.ok_or(error)?)
+            keys::from_slice(repaired.ok_or(error)?.as_bytes())
         })?;
         let only = |kind| Request {
             kind,

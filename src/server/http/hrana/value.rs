@@ -22,6 +22,7 @@ use serde::de::{self, Deserializer, MapAccess, Visitor};
 use wallaby_sql::{Value, ValueRef};
 
 use crate::encoding::json;
+use crate::encoding::request::{self, ParseError};
 use crate::encoding::rows::{ByteEncoding, LongValue};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -69,6 +70,8 @@ pub(super) enum ValueError {
     Float,
     #[error("an integer needs a signed 64-bit decimal string in `value`")]
     Integer,
+    #[error(transparent)]
+    Number(#[from] ParseError),
     #[error("a text needs a string in `value`")]
     Text,
 }
@@ -109,10 +112,7 @@ impl TryFrom<serde_json::Value> for PlainArgument {
         Ok(Self(Argument(match plain {
             serde_json::Value::Null => Value::Null,
             serde_json::Value::Bool(value) => Value::Integer(value.into()),
-            serde_json::Value::Number(number) => match number.as_i64() {
-                Some(value) => Value::Integer(value),
-                None => Value::Real(number.as_f64().ok_or(ValueError::Float)?),
-            },
+            serde_json::Value::Number(number) => request::numeric(&number)?,
             serde_json::Value::String(text) => Value::Text(text.into_bytes()),
             other => {
                 let bytes = other["base64"]

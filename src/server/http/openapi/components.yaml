@@ -3,49 +3,52 @@ components:
     basic: {type: http, scheme: basic}
     bearer: {type: http, scheme: bearer, description: "A token, or USER:PASSWORD (also in base64)."}
   parameters:
-    transaction: {name: transaction, in: query, schema: {type: string},
+    transaction: {name: transaction, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; run all statements in one transaction, and roll back on an error."}
+    atomic: {name: atomic, in: query, schema: {$ref: '#/components/schemas/Flag'},
+      description: "Flag; another name for `transaction`."}
     timeout: {name: timeout, in: query, schema: {$ref: '#/components/schemas/Duration'},
       description: "Cancel the request after this long; by default after 30s."}
     db_timeout: {name: db_timeout, in: query, schema: {$ref: '#/components/schemas/Duration'},
       description: "Cancel any single statement after this long."}
-    redirect: {name: redirect, in: query, schema: {type: string},
+    redirect: {name: redirect, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; redirect to the leader instead of forwarding the request."}
     raft_index: {name: raft_index, in: query,
-      schema: {type: string, pattern: '^(true|false|\+?[0-9]+)?$'},
+      schema: {type: string, pattern: '^(true|false|on|off|yes|no|\+?[0-9]+)?$'},
       description: "Return a write's Raft index. With a number, a read waits for that index."}
-    associative: {name: associative, in: query, schema: {type: string},
-      description: "Flag; return each row as an object."}
-    blob_array: {name: blob_array, in: query, schema: {type: string},
+    associative: {name: associative, in: query, schema: {$ref: '#/components/schemas/Flag'},
+      description: "Flag; return each row as an object. The columns need different names."}
+    blob_array: {name: blob_array, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; return BLOBs as arrays of bytes instead of base64."}
-    raw_values: {name: raw_values, in: query, schema: {type: string},
+    raw_values: {name: raw_values, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; return values as stored, whatever the type of their column."}
-    strict_quotes: {name: strict_quotes, in: query, schema: {type: string},
+    strict_quotes: {name: strict_quotes, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: Reject strings in double quotes.}
-    errors: {name: errors, in: query, schema: {type: string},
+    errors: {name: errors, in: query, schema: {enum: [v1, v2, '']},
       description: "A failed statement has only `error` with v1, and only `error_v2` with v2."}
-    qualify_columns: {name: qualify_columns, in: query, schema: {type: string},
+    qualify_columns: {name: qualify_columns, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; name columns `table.column`."}
-    timings: {name: timings, in: query, schema: {type: string},
+    timings: {name: timings, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; add `time`, in seconds."}
-    pretty: {name: pretty, in: query, schema: {type: string},
+    pretty: {name: pretty, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; indent the JSON."}
-    probe: {name: probe, in: query, schema: {type: string},
+    probe: {name: probe, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; have the leader look at the archive first, as `key=health` does."}
-    queue: {name: queue, in: query, schema: {type: string},
+    queue: {name: queue, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; respond as soon as the write is queued in memory."}
-    wait: {name: wait, in: query, schema: {type: string},
+    wait: {name: wait, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; respond once the queued write has run, or another node is the leader."}
-    noleader: {name: noleader, in: query, schema: {type: string},
+    noleader: {name: noleader, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; do not require a leader."}
     q: {name: q, in: query, schema: {type: string, minLength: 1, examples: [SELECT * FROM users]},
       description: "The statement."}
     level: {name: level, in: query,
-      schema: {enum: [none, weak, linearizable, strong, auto, ''], default: weak},
+      schema: {enum: [none, weak, linearizable, strong, auto, ''], default: linearizable},
       description: "The read consistency level, in any case; see `wallaby help consistency`."}
     freshness: {name: freshness, in: query, schema: {$ref: '#/components/schemas/Duration'},
       description: "With level=none and for /readyz, the maximum time since leader contact."}
-    freshness_strict: {name: freshness_strict, in: query, schema: {type: string},
+    freshness_strict: {name: freshness_strict, in: query,
+      schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; requires `freshness`, and also limits the age of the data to it."}
     linearizable_timeout: {name: linearizable_timeout, in: query,
       schema: {$ref: '#/components/schemas/Duration'},
@@ -54,25 +57,27 @@ components:
       description: "A SQLite file in WAL or rollback mode, or an SQL dump."}
     tables: {name: tables, in: query, schema: {type: string},
       description: "Only these tables, separated by commas. A backup then requires fmt=sql."}
-    vacuum: {name: vacuum, in: query, schema: {type: string},
+    vacuum: {name: vacuum, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; compact the SQLite file."}
-    compress: {name: compress, in: query, schema: {type: string},
+    compress: {name: compress, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; compress the backup with gzip."}
-    replace: {name: replace, in: query, schema: {enum: ['true', 'false', '']},
+    replace: {name: replace, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Whether to replace existing data; by default only for a SQLite file."}
     from: {name: from, in: query, schema: {type: string, examples: [start]},
       description: "`start`, `now`, a position or a Raft index. Required without Last-Event-ID."}
-    follow: {name: follow, in: query, schema: {type: string},
-      description: "Wait for new commits, unless the value is `false` or 0."}
+    follow: {name: follow, in: query, schema: {$ref: '#/components/schemas/Flag'},
+      description: "Flag; wait for new commits."}
+    allow_missing: {name: allow_missing, in: query, schema: {$ref: '#/components/schemas/Flag'},
+      description: "Flag; accept names in `tables` that do not exist."}
     int64: {name: int64, in: query, schema: {enum: [string]},
       description: "Write integers that JavaScript would round as objects with a string."}
-    nonvoters: {name: nonvoters, in: query, schema: {type: string},
+    nonvoters: {name: nonvoters, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; include read replicas."}
     ver: {name: ver, in: query, schema: {type: string, examples: ['2']},
       description: "With 2, return an array."}
     trailing_logs: {name: trailing_logs, in: query, schema: {type: integer, format: int64},
       description: "The number of log entries to keep."}
-    sync: {name: sync, in: query, schema: {type: string},
+    sync: {name: sync, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: "Flag; wait until the node has applied all committed writes."}
     key: {name: key, in: query, schema: {type: string},
       description: "Return only the entry with this name or dot-separated path."}
@@ -90,11 +95,11 @@ components:
       description: Any name.}
     database: {name: database, in: path, required: true,
       schema: {$ref: '#/components/schemas/DatabaseName'}}
-    deleted: {name: deleted, in: query, schema: {enum: ['true', 'false', '']},
+    deleted: {name: deleted, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: List the deleted databases instead.}
-    replicas: {name: replicas, in: query, schema: {enum: ['true', 'false', '']},
+    replicas: {name: replicas, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: Ask the nodes for the state of each replica.}
-    purge: {name: purge, in: query, schema: {enum: ['true', 'false', '']},
+    purge: {name: purge, in: query, schema: {$ref: '#/components/schemas/Flag'},
       description: Remove the files and the archive at once. Needs the permission `purge`.}
     authorization: {name: authorization, in: query,
       schema: {enum: [full-access, read-only], default: full-access}}
@@ -558,6 +563,8 @@ components:
       description: The operation has not completed. The message says whether it still may.
       content: {text/plain: {}, application/json: {schema: {$ref: '#/components/schemas/Error'}}}
   schemas:
+    Flag: {enum: ['', 'true', '1', 'on', 'yes', 'false', '0', 'off', 'no'],
+      description: "In any case. A flag without a value is on."}
     DatabaseName: {type: string, pattern: '^[a-z0-9-]{1,64}$', examples: [acme]}
     SizeLimit: {type: [integer, string, 'null'], minimum: 0, examples: [256mb]}
     Database:

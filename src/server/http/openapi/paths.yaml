@@ -8,7 +8,7 @@ info:
     request. `wallaby help endpoints` has examples, and `wallaby help responses` explains retries.
 
     The roles in `security` are the permissions that a user needs if the node runs with `--auth`.
-    A flag is on whenever it is present, whatever its value. OPTIONS returns 200 on every path.
+    A request that writes rejects unknown parameters. OPTIONS returns 200 on every path.
 
     For a named database, put `/d/NAME` before the path or send the header `x-namespace`. Its
     tokens are Bearer tokens on all of its paths, and need neither.
@@ -16,6 +16,7 @@ paths:
   /db/execute:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/atomic'
       - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
@@ -51,6 +52,7 @@ paths:
   /db/query:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/atomic'
       - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
@@ -97,6 +99,7 @@ paths:
   /db/request:
     parameters:
       - $ref: '#/components/parameters/transaction'
+      - $ref: '#/components/parameters/atomic'
       - $ref: '#/components/parameters/strict_quotes'
       - $ref: '#/components/parameters/errors'
       - $ref: '#/components/parameters/timeout'
@@ -310,7 +313,7 @@ paths:
         - $ref: '#/components/parameters/compress'
         - $ref: '#/components/parameters/noleader'
         - $ref: '#/components/parameters/redirect'
-        - {name: implicit, in: query, schema: {type: string},
+        - {name: implicit, in: query, schema: {$ref: '#/components/schemas/Flag'},
           description: "Set by `wallaby backup`: reject an empty default database beside others."}
         - $ref: '#/components/parameters/timeout'
       responses:
@@ -371,6 +374,7 @@ paths:
         - $ref: '#/components/parameters/from'
         - $ref: '#/components/parameters/tables'
         - $ref: '#/components/parameters/follow'
+        - $ref: '#/components/parameters/allow_missing'
         - $ref: '#/components/parameters/int64'
         - $ref: '#/components/parameters/timeout'
         - $ref: '#/components/parameters/Last-Event-ID'
@@ -798,7 +802,7 @@ paths:
         '4XX': {$ref: '#/components/responses/Rejected'}
   /statistics:
     parameters:
-      - {name: all, in: query, schema: {type: string, enum: ['', 'true', 'false']},
+      - {name: all, in: query, schema: {$ref: '#/components/schemas/Flag'},
         description: "Cover all databases; also needs the permission `databases`."}
       - $ref: '#/components/parameters/timeout'
     get:
@@ -977,7 +981,7 @@ paths:
       parameters:
         - {name: database, in: query, schema: {type: string},
            description: The database to which the permissions apply.}
-        - {name: login, in: query, allowEmptyValue: true, schema: {type: string},
+        - {name: login, in: query, schema: {$ref: '#/components/schemas/Flag'},
            description: Reject an anonymous client with 401 if the node has users.}
       responses:
         '200': {$ref: '#/components/responses/Object'}

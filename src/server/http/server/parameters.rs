@@ -2,12 +2,12 @@
 //!
 //! | Parameter | Kind | Default | Meaning |
 //! |---|---|---|---|
-//! | `transaction` | flag | off | run all statements in one transaction |
-//! | `level` | one of five | `weak` | read consistency level; case-insensitive |
+//! | `transaction`, `atomic` | flag | off | run all statements in one transaction |
+//! | `level` | one of five | `linearizable` | read consistency level; case-insensitive |
 //! | `fmt` | one of three | `binary` | `/db/backup` |
 //! | `tables` | list | all | `/db/backup` as SQL, `/db/load`: these only; every value counts |
-//! | `replace` | `true`, `false` | by content | `/db/load`: whether existing data is replaced |
-//! | `strict_quotes` | flag or `false` | by API | double quotes enclose only names |
+//! | `replace` | flag | by content | `/db/load`: whether existing data is replaced |
+//! | `strict_quotes` | flag | by API | double quotes enclose only names |
 //! | `errors` | `v1` or `v2` | both | the fields of a failed statement |
 //! | `qualify_columns` | flag | off | `table.column` for columns that come from a table |
 //! | `timings`, `pretty`, `associative` | flag | off | response format |
@@ -39,8 +39,9 @@
 //! An unknown value of `level` or `fmt` is rejected. rqlite falls back to the default, so a client
 //! that misspells `linearizable` silently reads stale data.
 //!
-//! Keys are case-sensitive, the first value counts, a flag is on whatever its value, and unknown
-//! parameters are ignored, except by destructive endpoints (see `destructive`).
+//! A flag is on if it has no value, and otherwise needs a Boolean. Keys are case-sensitive, and a
+//! repeated parameter must repeat its value. A request that writes rejects unknown parameters (see
+//! `strict_url`), and any other ignores them.
 
 use std::time::Duration;
 
@@ -48,8 +49,8 @@ use percent_encoding::percent_decode_str;
 
 use wallaby_runtime::requests::{Freshness, Level};
 
-use crate::encoding::duration;
 use crate::encoding::response::ErrorFormat;
+use crate::encoding::{boolean, duration};
 
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const LINEARIZABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -57,7 +58,9 @@ const LINEARIZABLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The read consistency level that a client requested.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum RequestedLevel {
-    /// `none` on a non-voter, `weak` on a voter.
+    /// No level: `linearizable`.
+    Unspecified,
+    /// `none` on a non-voter, and like `Unspecified` on a voter.
     Auto,
     /// An explicit level.
     Fixed(Level),
@@ -70,6 +73,12 @@ pub enum ParameterError {
     /// A percent sign is not followed by two hexadecimal digits. Holds the offending characters.
     #[error("invalid URL escape \"{0}\"")]
     Escape(String),
+    /// The decoded bytes are not text.
+    #[error("the URL is not valid UTF-8; encode its text as UTF-8 before percent-encoding it")]
+    Encoding,
+    /// The named parameter is repeated with another value.
+    #[error("{0} is given more than once, with different values; pass it once")]
+    Contradiction(&'static str),
     /// `freshness_strict` is set without `freshness`.
     #[error("freshness_strict requires freshness")]
     FreshnessMissing,
@@ -117,6 +126,7 @@ impl Parameters {
     /// Returns the first violation found; see [`ParameterError`].
     pub fn parse(query: &str) -> Result<Self, ParameterError> {
         let values = pairs(query)?;
+        check_known(&values)?;
         let read = |name: &'static str| -> Result<Option<Duration>, ParameterError> {
             match value_of(&values, name) {
                 None => Ok(None),
@@ -137,17 +147,17 @@ impl Parameters {
             }
         }
         let index_min = match value_of(&values, "raft_index").unwrap_or_default() {
-            // Some clients pass these values for flags.
-            "" | "false" | "true" => 0,
+            text if is_index_flag(text) => 0,
             text => index(text, "raft_index")?,
         };
-        let strict = value_of(&values, "freshness_strict").is_some();
+        let strict = value_of(&values, "freshness_strict").and_then(boolean::parse) == Some(true);
         if strict && value_of(&values, "freshness").is_none() {
             return Err(ParameterError::FreshnessMissing);
         }
         for (name, known) in [
             ("level", &LEVELS[..]),
             ("fmt", &["binary", "delete", "sql"]),
+            ("errors", &["v1", "v2"]),
         ] {
             let value = value_of(&values, name).unwrap_or_default();
             let is_known = |known: &&str| known.eq_ignore_ascii_case(value);
@@ -185,10 +195,21 @@ impl Parameters {
         &self.values
     }
 
-    /// Whether a flag is present, with any value.
+    /// Whether a flag is on.
     #[must_use]
     pub fn flag(&self, name: &str) -> bool {
-        self.text(name).is_some()
+        self.switch(name) == Some(true)
+    }
+
+    /// Whether a flag is on, if the request has it.
+    #[must_use]
+    pub fn switch(&self, name: &str) -> Option<bool> {
+        let text = self.text(name)?;
+        // Any log index turns `raft_index` on, even 0.
+        if name == "raft_index" && !is_index_flag(text) {
+            return Some(true);
+        }
+        boolean::parse(text)
     }
 
     /// Returns the value of a parameter, if present.
@@ -200,7 +221,7 @@ impl Parameters {
     /// Whether an unknown name in double quotes is an error, if the request says so.
     #[must_use]
     pub fn has_strict_quotes(&self) -> Option<bool> {
-        self.text("strict_quotes").map(|value| value != "false")
+        self.switch("strict_quotes")
     }
 
     /// Returns the format in `errors`.
@@ -223,7 +244,7 @@ impl Parameters {
         names.map(str::to_owned).collect()
     }
 
-    /// Returns the consistency level in `level`, which defaults to `weak`.
+    /// Returns the consistency level in `level`.
     #[must_use]
     pub fn level(&self) -> RequestedLevel {
         match self
@@ -236,12 +257,66 @@ impl Parameters {
             "linearizable" => RequestedLevel::Fixed(Level::Linearizable),
             "none" => RequestedLevel::Fixed(Level::None),
             "strong" => RequestedLevel::Fixed(Level::Strong),
-            _ => RequestedLevel::Fixed(Level::Weak),
+            "weak" => RequestedLevel::Fixed(Level::Weak),
+            _ => RequestedLevel::Unspecified,
         }
     }
 }
 
 const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
+
+/// The flags that Wallaby or rqlite has on any endpoint.
+#[rustfmt::skip]
+const FLAGS: [&str; 36] = [
+    "all", "allow_missing", "associative", "blob_array", "bypass", "compress", "deleted",
+    "describe", "follow", "freshness_strict", "implicit", "libsql_concurrent",
+    "libsql_foreign_keys", "login", "noleader", "nonvoters", "noparse", "norwrandom", "norwtime",
+    "pretty", "probe", "purge", "qualify_columns", "queue", "raw_values", "rebind", "reclaim",
+    "redirect", "replace", "replicas", "strict_quotes", "sync", "timings", "transaction", "vacuum",
+    "wait",
+];
+
+/// The other parameters of Wallaby and rqlite, except `tables`, which may have several values.
+#[rustfmt::skip]
+const VALUED: [&str; 38] = [
+    "after", "at", "authorization", "children", "database", "db_timeout", "errors", "expiration",
+    "file", "fmt", "freshness", "from", "get", "grace", "group", "head", "identity", "int64", "key",
+    "level", "libsql_level", "libsql_timeout", "limit", "linearizable_timeout", "list",
+    "mount_file", "origin", "q", "raft_index", "reports", "retries", "search", "since", "sort",
+    "timeout", "trailing_logs", "ver", "version",
+];
+
+/// Whether Wallaby or rqlite has this parameter on any endpoint. Client libraries add parameters
+/// such as `level` and `wait` to every request.
+pub(crate) fn is_known(name: &str) -> bool {
+    FLAGS.contains(&name) || VALUED.contains(&name) || name == "tables"
+}
+
+/// Rejects a flag whose value is not a Boolean, and a parameter with two different values.
+fn check_known(values: &[(String, String)]) -> Result<(), ParameterError> {
+    let mut flags = [None; FLAGS.len()];
+    let mut texts = [None; VALUED.len()];
+    for (name, value) in values {
+        if let Some(at) = FLAGS.iter().position(|flag| flag == name) {
+            let is_on = boolean::parse(value).ok_or_else(|| {
+                ParameterError::Unknown(FLAGS[at], value.clone(), "true, false".to_owned())
+            })?;
+            if *flags[at].get_or_insert(is_on) != is_on {
+                return Err(ParameterError::Contradiction(FLAGS[at]));
+            }
+        } else if let Some(at) = VALUED.iter().position(|known| known == name)
+            && *texts[at].get_or_insert(value) != value
+        {
+            return Err(ParameterError::Contradiction(VALUED[at]));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the value of `raft_index` is that of a flag, and not a log index.
+fn is_index_flag(text: &str) -> bool {
+    text.parse::<u64>().is_err() && boolean::parse(text).is_some()
+}
 
 /// Parses a log index. `name` is the parameter or header that it came from.
 ///
@@ -265,16 +340,21 @@ fn pairs(query: &str) -> Result<Vec<(String, String)>, ParameterError> {
             return Err(ParameterError::Semicolon);
         }
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        values.push((unescape(name, true)?, unescape(value, true)?));
+        let mut name = unescape(name, true)?;
+        // rqlite-js has this name for it.
+        if name == "atomic" {
+            "transaction".clone_into(&mut name);
+        }
+        values.push((name, unescape(value, true)?));
     }
     Ok(values)
 }
 
-/// Decodes percent-encoding and, if `plus_is_space`, `+` as a space. Invalid UTF-8 becomes U+FFFD,
-/// because SQL and names must be text.
+/// Decodes percent-encoding and, if `plus_is_space`, `+` as a space.
 ///
 /// # Errors
-/// [`ParameterError::Escape`] if a percent sign is not followed by two hexadecimal digits.
+/// [`ParameterError::Escape`] if a percent sign is not followed by two hexadecimal digits, and
+/// [`ParameterError::Encoding`] if the result is not UTF-8.
 pub fn unescape(text: &str, plus_is_space: bool) -> Result<String, ParameterError> {
     // Go rejects malformed escapes, whereas `percent_decode_str` passes them through.
     for (at, _) in text.match_indices('%') {
@@ -287,10 +367,13 @@ pub fn unescape(text: &str, plus_is_space: bool) -> Result<String, ParameterErro
             return Err(ParameterError::Escape(format!("%{quoted}")));
         }
     }
-    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    Ok(if plus_is_space && text.contains('+') {
+    let decode = |text: &str| match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) => Ok(decoded.into_owned()),
+        Err(_) => Err(ParameterError::Encoding),
+    };
+    if plus_is_space && text.contains('+') {
         decode(&text.replace('+', " "))
     } else {
         decode(text)
-    })
+    }
 }

@@ -48,7 +48,7 @@ use crate::server::respond::{self, JSON};
 use crate::server::routes::{self, Endpoint, Route, Scope, is_read_only};
 use crate::server::selection::{self, Contradiction};
 use crate::server::state::Server;
-use crate::server::{body, destructive, failure, forward};
+use crate::server::{body, failure, forward, strict_url};
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::{events, health, history, metrics, status, variables};
 use crate::{hrana, openapi};
@@ -397,10 +397,13 @@ async fn serve_authorized(
         return method_not_allowed(route);
     }
     if let Err(error) =
-        destructive::validate(route, request.method(), &routed.path, &routed.parameters)
+        strict_url::validate(route, request.method(), &routed.path, &routed.parameters)
     {
         body::ignore(request).await;
         let message = format!("request rejected, nothing was changed: {error}");
+        if route.is_hrana() {
+            return failure::response(route, StatusCode::BAD_REQUEST, &message);
+        }
         return respond::text(StatusCode::BAD_REQUEST, &message);
     }
     if let Some(counter) = HttpCounter::of(route.endpoint) {

@@ -1,8 +1,8 @@
 //! The routing table: the path, methods and required permissions of each endpoint. Both the router
 //! and the permission tests are driven by this table.
 //!
-//! As in rqlite, a prefix route matches any path that starts with it: `/db/execute/x` is handled as
-//! `/db/execute`.
+//! As in rqlite, a prefix route matches any path that starts with it: `/db/query/x` is handled as
+//! `/db/query`. A request that writes needs the exact path; see `strict_url`.
 
 use http::{Method, Request};
 

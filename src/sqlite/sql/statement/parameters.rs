@@ -1,15 +1,129 @@
 //! Binds request parameters to a statement, following rqlite's rules.
 
+use std::collections::{HashMap, HashSet};
 use std::ffi::CString;
 
 use rusqlite::ffi;
 
 use crate::failure::Failure;
 use crate::raw::Prepared;
-use crate::values::Parameter;
+use crate::text::tokens::{Token, Tokens};
+use crate::values::{Parameter, Statement};
 
 /// The prefixes of a named parameter in SQL. Clients send names without a prefix.
 const PREFIXES: [char; 3] = [':', '$', '@'];
+
+/// More names than SQLite accepts in one statement.
+const NAMES_MAX: usize = 250_000;
+
+/// A value of a request that no parameter would receive.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum SurplusValue {
+    /// The SQL has fewer parameters than the position of a value.
+    #[error(
+        "value {position} has no parameter, because the SQL has {count}; remove the value, or add \
+         a `?` outside quotes"
+    )]
+    Position {
+        /// The position of the value, from 1.
+        position: usize,
+        /// The number of parameters.
+        count: usize,
+    },
+    /// The SQL has no parameter with this name.
+    #[error(
+        "the SQL has no parameter named {0:?}; remove the value, or name it as in the SQL, without \
+         the `:`, `@` or `$`"
+    )]
+    Name(String),
+    /// The parameter with this name has a second value, by name or by position.
+    #[error("the parameter {0:?} has two values; remove one")]
+    Repeated(String),
+}
+
+impl Statement {
+    /// Checks that a parameter receives each value under the rules of rqlite's API. The parameters
+    /// are read from the text, so that no statement has to be compiled or run first.
+    ///
+    /// # Errors
+    ///
+    /// The first value that would be ignored.
+    pub fn check_values(&self) -> Result<(), SurplusValue> {
+        let values = &self.parameters;
+        if values.is_empty() {
+            return Ok(());
+        }
+        let mut is_used = HashMap::new();
+        for name in values.iter().filter_map(|value| value.name.as_deref()) {
+            if is_used.insert(name, false).is_some() {
+                return Err(SurplusValue::Repeated(name.to_owned()));
+            }
+        }
+        // The parameters of the earlier statements, and the highest index and names of this one.
+        let (mut first, mut highest, mut names) = (0_usize, 0_usize, HashSet::new());
+        let mut tokens = Tokens::new(&self.sql);
+        while names.len() < NAMES_MAX {
+            tokens.skip_blank();
+            let Some(length) = parameter_bytes(tokens.rest()) else {
+                match tokens.next() {
+                    Some(Token::Symbol(b';')) => {
+                        (first, highest, names) = (first + highest, 0, HashSet::new());
+                    }
+                    Some(_) => {}
+                    None => break,
+                }
+                continue;
+            };
+            let parameter = tokens.consume(length);
+            if let Some(digits) = parameter.strip_prefix('?') {
+                let index = digits.parse::<u32>().ok();
+                highest = index.map_or(highest + 1, |index| highest.max(index as usize));
+            } else if names.insert(parameter) {
+                let positional = values.get(first + highest).filter(|it| it.name.is_none());
+                highest += 1;
+                let name = parameter.strip_prefix(PREFIXES);
+                if let Some(is_used) = name.and_then(|name| is_used.get_mut(name)) {
+                    if positional.is_some() {
+                        return Err(SurplusValue::Repeated(parameter.to_owned()));
+                    }
+                    *is_used = true;
+                }
+            }
+        }
+        let count = first + highest;
+        let mut numbered = values.iter().zip(1..);
+        numbered.try_for_each(|(value, position)| match value.name.as_deref() {
+            Some(name) if !is_used[name] => Err(SurplusValue::Name(name.to_owned())),
+            None if position > count => Err(SurplusValue::Position { position, count }),
+            _ => Ok(()),
+        })
+    }
+}
+
+/// The length of the parameter with which `sql` starts, if it starts with one.
+fn parameter_bytes(sql: &[u8]) -> Option<usize> {
+    let (prefix, mut rest) = sql.split_first()?;
+    match prefix {
+        b'?' => return Some(1 + rest.iter().take_while(|it| it.is_ascii_digit()).count()),
+        b':' | b'$' | b'@' | b'#' => {}
+        _ => return None,
+    }
+    // As in Tcl, a name can contain `::`, and end with a subscript in parentheses.
+    loop {
+        rest = match rest {
+            [b':', b':', tail @ ..]
+            | [
+                b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'_' | b'$' | 0x80..,
+                tail @ ..,
+            ] => tail,
+            [b'(', ..] => {
+                let end = rest.iter().position(|&byte| byte == b')');
+                return Some(end.map_or(sql.len(), |end| sql.len() - rest.len() + end + 1));
+            }
+            _ => return Some(sql.len() - rest.len()),
+        };
+    }
+}
 
 /// Removes the first `count` positions from the parameters of a text. Named parameters remain.
 pub(crate) fn skip(parameters: &mut Vec<Parameter>, count: usize) {
@@ -65,12 +179,12 @@ pub(crate) fn bind(
     Ok(())
 }
 
-/// Binds the arguments of a step. Unlike [`bind`], this rejects surplus positional arguments, and
+/// Binds the arguments of a step. Unlike [`bind`], this rejects surplus arguments itself, and
 /// accepts names with their prefix. As on libSQL's server, EXPLAIN needs no arguments.
 ///
 /// # Errors
 ///
-/// A parameter has no value, a value has no parameter, or a value is too large.
+/// A parameter has no value, or has two; a value has no parameter, or is too large.
 pub(crate) fn bind_exactly(
     prepared: &mut Prepared,
     arguments: &[Parameter],
@@ -79,7 +193,11 @@ pub(crate) fn bind_exactly(
     let mut is_bound = vec![false; count];
     for (position, argument) in arguments.iter().enumerate() {
         let mut bind_at = |prepared: &mut Prepared, index: usize| {
-            is_bound[index - 1] = true;
+            if std::mem::replace(&mut is_bound[index - 1], true) {
+                let name = prepared.parameter_name(index).unwrap_or_default();
+                let message = SurplusValue::Repeated(name).to_string();
+                return Err(Failure::new(ffi::SQLITE_RANGE, message));
+            }
             prepared.bind(index, &argument.value)
         };
         let Some(name) = &argument.name else {
@@ -92,11 +210,18 @@ pub(crate) fn bind_exactly(
             bind_at(prepared, position + 1)?;
             continue;
         };
+        let mut is_used = false;
         for prefix in ["", ":", "$", "@", "?"] {
             let name = CString::new(format!("{prefix}{name}")).unwrap_or_default();
             if let Some(index) = prepared.parameter_index(&name) {
                 bind_at(prepared, index)?;
+                is_used = true;
             }
+        }
+        if !is_used {
+            let message =
+                format!("the statement has no parameter named {name:?}; remove its value");
+            return Err(Failure::new(ffi::SQLITE_RANGE, message));
         }
     }
     let missing = is_bound.iter().position(|is_bound| !is_bound);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use wal_tests::certificates::{CertificateAuthority, Files};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::nginx::Nginx;
+use wal_tests::process;
 use wal_tests::third_party::{NO_PROXIES, Setup, command};
 
 use super::{Feed, TABLE, capturing, ids, position, read, rejection, write};
@@ -150,7 +151,7 @@ fn filter_selects_tables_and_reports_progress() {
     let inserts = [("t", 1), ("other", 2), ("u", 3), ("other", 4)]
         .map(|(table, id)| format!("INSERT INTO {table}(id) VALUES({id})"));
     write(&mut cluster, &inserts.each_ref().map(String::as_str));
-    let (events, _) = read(&mut cluster, 0, &format!("from={start}&tables=T,u,missing"));
+    let (events, _) = read(&mut cluster, 0, &format!("from={start}&tables=T,u"));
     assert_eq!(ids(&events), [1, 3]);
     let transaction = |at: usize, name: &str| events[at]["transaction"][name].clone();
     assert_eq!(
@@ -170,6 +171,49 @@ fn filter_selects_tables_and_reports_progress() {
             break;
         }
     }
+}
+
+#[test]
+fn table_that_would_never_have_events_is_rejected() {
+    let mut cluster = capturing(1, &[]);
+    let schema = [
+        "CREATE TABLE old(id)",
+        "CREATE VIEW v AS SELECT 1",
+        "CREATE VIRTUAL TABLE f USING fts5(a)",
+    ];
+    write(&mut cluster, &schema);
+    let (_, start) = read(&mut cluster, 0, "from=now");
+    write(
+        &mut cluster,
+        &["INSERT INTO old VALUES(1)", "DROP TABLE old"],
+    );
+    for (query, expected) in [
+        ("from=now&follow&tables=t,tt", "no such table: \"tt\""),
+        ("from=start&tables=old,tt", "no such table: \"tt\""),
+        ("from=now&tables=old", "no such table: \"old\""),
+        ("from=now&tables=v", "no rows of \"v\""),
+        ("from=now&tables=f", "no rows of \"f\""),
+    ] {
+        let message = rejection(&mut cluster, 0, query, 400);
+        assert!(message.contains(expected), "{query}: {message}");
+        read(
+            &mut cluster,
+            0,
+            &format!("{}&allow_missing", query.replace("&follow", "")),
+        );
+    }
+    let (events, end) = read(&mut cluster, 0, &format!("from={start}&tables=OLD"));
+    assert_eq!([&events[0]["op"], &events[1]["op"]], ["c", "ddl"]);
+    let resumed = format!("Last-Event-ID: {end}");
+    let feed = Feed::request(cluster.address(0), "tables=old", &[&resumed]);
+    assert_eq!(feed.head.status(), 200);
+    let command = ["changes", "--host", cluster.address(0), "--tables", "tt"];
+    assert!(!process::run(&command).status.success());
+    assert!(
+        process::run(&[&command[..], &["--allow-missing"]].concat())
+            .status
+            .success()
+    );
 }
 
 /// Reads Server-Sent Events up to the next one that is not a heartbeat.

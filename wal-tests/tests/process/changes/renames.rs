@@ -124,7 +124,8 @@ fn renamed_and_dropped_tables_leave_no_silent_gap() {
         assert!(all.iter().all(|it| it["op"] != "reset"), "{all:?}");
         // A consumer that resumes after any event gets exactly the remaining ones.
         for consumed in 0..=expected.len() {
-            let (events, _) = read(&mut cluster, 0, &format!("from={from}&tables=K,q%22x"));
+            let query = format!("from={from}&tables=K,q%22x&allow_missing");
+            let (events, _) = read(&mut cluster, 0, &query);
             let found: Vec<_> = events.iter().map(summary).collect();
             assert_eq!(found, expected[consumed..], "{statements:?}");
             from = events.first().map_or(&*end, position).to_owned();

@@ -1,14 +1,16 @@
-//! Strict URL validation for requests that replace data or change the cluster.
+//! Strict URL validation for requests that write, replace data or change the cluster.
 //!
-//! Other endpoints ignore unknown parameters, as rqlite does. Here a typo can widen the effect of
-//! a request: `/db/load?table=p` would replace the whole database.
+//! A typo can change the effect of such a request: `/db/execute?transactions` would not be atomic,
+//! and `/db/load?table=p` would replace the whole database. Reads ignore unknown parameters.
 
 use http::Method;
 
-use crate::server::parameters::Parameters;
+use wallaby_sql::RequestKind;
+
+use crate::server::parameters::{self, Parameters};
 use crate::server::routes::{Endpoint, Route};
 
-/// Why the URL of a destructive request was rejected.
+/// Why the URL of a request was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UrlError {
     #[error("unknown parameter {0:?}; this endpoint uses: {1}")]
@@ -25,7 +27,7 @@ pub(crate) enum UrlError {
     TablesRepeated,
 }
 
-/// Rejects a destructive request if a part of its URL would be ignored by mistake.
+/// Rejects a request that may change something if a part of its URL would be ignored by mistake.
 pub(crate) fn validate(
     route: &Route,
     method: &Method,
@@ -33,6 +35,15 @@ pub(crate) fn validate(
     parameters: &Parameters,
 ) -> Result<(), UrlError> {
     let used = match route.endpoint {
+        Endpoint::Statements(RequestKind::Execute) => {
+            return validate_write(route, path, parameters, EXECUTE_PARAMETERS);
+        }
+        Endpoint::Statements(RequestKind::Unified) => {
+            return validate_write(route, path, parameters, REQUEST_PARAMETERS);
+        }
+        Endpoint::Hrana(_) => {
+            return validate_write(route, path, parameters, "timeout, strict_quotes");
+        }
         Endpoint::Load => {
             "tables, replace, timeout, redirect, pretty, timings, identity, origin, mount_file"
         }
@@ -74,6 +85,31 @@ pub(crate) fn validate(
     }
     Ok(())
 }
+
+/// Validates the URL of a request with statements. A parameter of another endpoint is accepted.
+fn validate_write(
+    route: &Route,
+    path: &str,
+    parameters: &Parameters,
+    used: &'static str,
+) -> Result<(), UrlError> {
+    // Routes match by prefix, which would accept `/db/execute&transaction`.
+    if path.trim_end_matches('/') != route.path {
+        return Err(UrlError::PathSuffix(route.path));
+    }
+    let mut names = parameters.all().iter().map(|(name, _)| name);
+    match names.find(|name| !parameters::is_known(name)) {
+        Some(name) => Err(UrlError::Unknown(name.clone(), used)),
+        None => Ok(()),
+    }
+}
+
+const EXECUTE_PARAMETERS: &str = "transaction, queue, wait, noleader, timeout, db_timeout, \
+    redirect, raft_index, associative, blob_array, raw_values, errors, strict_quotes, timings, \
+    pretty";
+const REQUEST_PARAMETERS: &str = "transaction, level, freshness, freshness_strict, \
+    linearizable_timeout, timeout, db_timeout, redirect, raft_index, associative, blob_array, \
+    raw_values, errors, qualify_columns, strict_quotes, timings, pretty";
 
 /// The parameters that rqlite defines for any endpoint. Client libraries add some of them to every
 /// request.
