@@ -45,6 +45,9 @@ pub(crate) struct MountFlags {
     /// Give other users access, according to the owner, group and mode of PATH.
     #[arg(long)]
     allow_other: bool,
+    /// Let programs read old data while the mount is cut off or late, instead of making them wait.
+    #[arg(long)]
+    allow_stale_reads: bool,
     /// Start the command as a new application on an empty database, unless PATH has a record.
     #[arg(long)]
     create: bool,
@@ -178,6 +181,7 @@ pub(crate) fn run(mut flags: MountFlags) -> Result<ExitCode, MountCommandError> 
         name: flags.name,
         cluster,
         allows_others: flags.allow_other,
+        allows_stale_reads: flags.allow_stale_reads,
         command: flags
             .command
             .split_first()

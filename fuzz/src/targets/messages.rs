@@ -210,6 +210,8 @@ fn peer_message(name: &str) -> Vec<u8> {
         "samples response" => [vec![0, 1], string("{}")].concat(),
         "init request" => vec![0; 5],
         "init response" => vec![0, 0, 3],
+        "readlease request" => vec![7, 1],
+        "readlease response" => vec![0],
         "hasusers response" => vec![0, 1],
         "logend response" => vec![0, 1, 2, 9, 4],
         "hascommit request" => vec![2, 9, 4, 7, 8, 1, 6, 2, 9, 5, 3, 9, 1, 0],

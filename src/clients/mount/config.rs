@@ -26,6 +26,8 @@ pub struct MountConfig {
     pub cluster: ClusterConfig,
     /// Whether other users have the access that the mount point's owner, group and mode grant.
     pub allows_others: bool,
+    /// Whether programs can read while the local copy may lack acknowledged commits.
+    pub allows_stale_reads: bool,
     /// With a command, the mount competes for the lease, and writes only while it holds it.
     pub command: Option<CommandConfig>,
     /// Adopts an existing file.

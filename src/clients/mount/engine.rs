@@ -7,22 +7,25 @@ mod cluster_lock;
 mod commit;
 pub(crate) mod copy;
 mod follower;
+mod read_lease;
 mod writer;
 
 use std::time::{Duration, Instant};
 
 use fuser::Errno;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::time::sleep_until;
+use tokio::time::{sleep_until, timeout};
 
 use crate::engine::copy::LocalCopy;
 use crate::engine::follower::Follower;
+use crate::engine::read_lease::ReadLease;
 use crate::engine::writer::Writer;
 use crate::error::MountError;
+use crate::files::read_access::ReadAccess;
 use crate::files::{CheckpointRequest, Event};
 use crate::fuse::programs::PRIVATE_WAL;
 use crate::fuse::warnings::CLOSE_TIME_MAX;
-use crate::leader::connection::{ConnectionError, Purpose};
+use crate::leader::connection::{ConnectionError, Outbox, Purpose};
 use crate::leader::link::{Link, LinkEvent};
 use crate::vitals::WriteRight;
 use wallaby_mount_protocol::{HEARTBEAT_INTERVAL, LeaderMessage, MountMessage};
@@ -33,6 +36,8 @@ pub(crate) struct Engine {
     pub(crate) copy: LocalCopy,
     follower: Follower,
     writer: Writer,
+    /// `None` if the mount allows stale reads.
+    read_lease: Option<ReadLease>,
     checkpoints: Vec<CheckpointRequest>,
     next_heartbeat: Instant,
     /// The time by which the engine stops, once the mount has asked it to.
@@ -41,7 +46,9 @@ pub(crate) struct Engine {
 
 impl Engine {
     pub(crate) fn new(link: Link, copy: LocalCopy, events: UnboundedReceiver<Event>) -> Self {
+        let needs_lease = !matches!(copy.files.read_access(), ReadAccess::Always);
         Self {
+            read_lease: needs_lease.then(ReadLease::default),
             link,
             events,
             copy,
@@ -85,6 +92,19 @@ impl Engine {
         Ok(())
     }
 
+    /// Returns the read lease, so that the next commit need not wait until it expires.
+    pub(crate) async fn leave(&mut self) {
+        let Some(lease) = &mut self.read_lease else {
+            return;
+        };
+        lease.give_up(&mut self.link.outbox);
+        self.copy.set_read_access(ReadAccess::Rejected);
+        let sending = async {
+            while let Ok(LinkEvent::Sent | LinkEvent::Message(_)) = self.link.next(false).await {}
+        };
+        let _ = timeout(LEAVE_TIME, sending).await;
+    }
+
     fn can_stop(&self) -> bool {
         let is_finished = self.writer.pid().is_none();
         self.stop_by
@@ -104,10 +124,17 @@ impl Engine {
         }
         let copy = &mut self.copy;
         let outbox = &mut self.link.outbox;
+        let mut advance_lease = |follower: &Follower, copy: &mut LocalCopy, outbox: &mut Outbox| {
+            let lease = self.read_lease.as_mut().filter(|_| copy.exists())?;
+            lease.advance(follower, copy, outbox)
+        };
+        // A waiting writer needs the lease, and the end of a transaction can make it valid.
+        advance_lease(&self.follower, copy, outbox);
         let deadline = self.writer.advance(right, &self.follower, copy, outbox);
         if self.writer.pid().is_none() {
             self.follower.resume(copy, outbox);
         }
+        let lease_deadline = advance_lease(&self.follower, copy, outbox);
         let is_current = self.writer.is_viable().unwrap_or(self.follower.keeps_up());
         let is_current = is_current && outbox.is_connected();
         // The supervisor must know of an emptied database before it counts as caught up.
@@ -118,9 +145,8 @@ impl Engine {
         copy.files
             .vitals
             .record_progress(copy.version.index, is_current, staleness);
-        deadline.map_or(self.next_heartbeat, |deadline| {
-            deadline.min(self.next_heartbeat)
-        })
+        let deadlines = deadline.into_iter().chain(lease_deadline);
+        deadlines.fold(self.next_heartbeat, Instant::min)
     }
 
     fn heartbeat(&mut self) {
@@ -140,6 +166,7 @@ impl Engine {
             files.report_misuse(process, &PRIVATE_WAL);
         }
         self.copy.report_tables();
+        self.copy.repeat_suspension();
         let is_appending = self.writer.pid().is_some() || self.follower.is_appending();
         if !is_appending && let Err(error) = self.copy.shrink_wal() {
             self.copy.files.report(None, &error.into());
@@ -178,6 +205,9 @@ impl Engine {
     fn disconnect(&mut self, cause: &ConnectionError) {
         self.writer.on_disconnect(cause);
         self.follower.on_disconnect(cause);
+        self.read_lease
+            .iter_mut()
+            .for_each(ReadLease::on_disconnect);
         self.link.reconnect(if self.writer.reclaims() {
             Purpose::Reclaim
         } else {
@@ -188,13 +218,20 @@ impl Engine {
     fn on_message(&mut self, message: LeaderMessage) -> Result<(), MountError> {
         let copy = &mut self.copy;
         let writer = self.writer.pid();
+        let lease = self.read_lease.iter_mut();
         match message {
             LeaderMessage::Heartbeat { index, is_current } => {
                 let is_behind = copy.version.index < index && !self.writer.is_committing();
                 if copy.exists() {
                     self.follower.on_heartbeat(is_current, is_behind, writer);
                 }
+                if is_current {
+                    lease.for_each(|lease| lease.on_heartbeat(index));
+                }
             }
+            LeaderMessage::OffersReadLeases => lease.for_each(ReadLease::on_offer),
+            LeaderMessage::ReadLease(index) => lease.for_each(|lease| lease.on_reply(index)),
+            LeaderMessage::RecallReadLease => lease.for_each(ReadLease::on_recall),
             LeaderMessage::Following => self.follower.on_following(),
             LeaderMessage::Update(update) => {
                 let applied = self
@@ -245,6 +282,8 @@ impl Drop for Engine {
 }
 
 const CHECKPOINT_RETRY: Duration = Duration::from_millis(10);
+/// How long a stopping engine keeps its connection open, so that its last message is sent.
+const LEAVE_TIME: Duration = Duration::from_millis(20);
 const OVERDUE: &str = "no leader has decided it within the time limit; check `wallaby status`";
 /// How long a stopping engine waits for an open transaction to end.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(3);

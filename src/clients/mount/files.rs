@@ -2,6 +2,7 @@
 
 pub(crate) mod cache;
 pub(crate) mod locks;
+pub(crate) mod read_access;
 pub(crate) mod transaction;
 pub(crate) mod wal_index;
 
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::files::cache::{Cache, CacheError, Location};
 use crate::files::locks::{LockHolder, LockTable};
+use crate::files::read_access::ReadAccess;
 use crate::files::transaction::{Changes, Transaction};
 use crate::files::wal_index::WalIndex;
 use crate::fuse::pins::{Pins, View};
@@ -54,12 +56,14 @@ pub(crate) struct Files {
     pub(crate) pins: Mutex<Pins>,
     pub(crate) programs: Mutex<Programs>,
     pub(crate) index: Mutex<WalIndex>,
+    /// Only the engine changes it.
+    pub(crate) read_access: Mutex<ReadAccess>,
     pub(crate) warnings: Warnings,
     pub(crate) vitals: Vitals,
 }
 
 impl Files {
-    pub(crate) fn new(cache: Cache, right: WriteRight) -> Self {
+    pub(crate) fn new(cache: Cache, right: WriteRight, access: ReadAccess) -> Self {
         Self {
             kernel: Default::default(),
             cache,
@@ -68,9 +72,14 @@ impl Files {
             pins: Mutex::default(),
             programs: Mutex::default(),
             index: Mutex::new(WalIndex::new()),
+            read_access: Mutex::new(access),
             warnings: Warnings::in_current_span(),
             vitals: Vitals::new(right),
         }
+    }
+
+    pub(crate) fn read_access(&self) -> ReadAccess {
+        *self.read_access.lock()
     }
 
     /// Logs an error of the cache, and tells the supervisor.

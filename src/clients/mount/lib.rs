@@ -22,6 +22,7 @@
 //! * Once it supervises, the main thread waits for no disk and no other thread.
 //! * The main file shrinks only in a checkpoint, because programs may have mapped it.
 //! * The WAL-index is computed from decided frames, and never read back from programs.
+//! * Unless stale reads are allowed, a transaction begins only under the leader's read lease.
 //! * Only the engine notifies the kernel, and it holds no mutex meanwhile. A notification can wait
 //!   for a read, which a FUSE thread must be free to serve.
 //! * A FUSE thread never waits for the engine. It passes the reply on with the event.

@@ -17,6 +17,7 @@ use crate::engine::{Engine, STOP_TIMEOUT};
 use crate::error::MountError;
 use crate::files::Event;
 use crate::files::cache::{Cache, MAIN_EXTENSION};
+use crate::files::read_access::ReadAccess;
 use crate::fuse::database::MountedDatabase;
 use crate::fuse::sessions::{Sessions, spawn};
 use crate::leader::connection::Purpose;
@@ -231,7 +232,7 @@ async fn watch_engines(databases: &[MountedDatabase]) -> Infallible {
             .any(|database| database.files.vitals.is_hung());
         hung_samples = if is_hung { hung_samples + 1 } else { 0 };
         if hung_samples == 2 {
-            tracing::warn!("reads may return old data: {HUNG}");
+            tracing::warn!("the mount is out of date: {HUNG}");
         }
     }
 }
@@ -289,7 +290,12 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         Some(_) => WriteRight::Standby,
         None => WriteRight::Always,
     };
-    let copy = LocalCopy::new(cache.map_err(unusable)?, right);
+    let access = if setup.config.allows_stale_reads {
+        ReadAccess::Always
+    } else {
+        ReadAccess::Suspended
+    };
+    let copy = LocalCopy::new(cache.map_err(unusable)?, right, access);
     let mut engine = Engine::new(
         Link::with_leader(setup.identity.clone(), found),
         copy,
@@ -303,5 +309,7 @@ async fn serve(setup: &MountSetup, binding: &Binding, ready: Ready) -> Result<()
         events,
     };
     drop(ready.send((database, nodes, record)));
-    engine.run_until(|_| false).await
+    engine.run_until(|_| false).await?;
+    engine.leave().await;
+    Ok(())
 }

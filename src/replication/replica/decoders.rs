@@ -14,6 +14,7 @@ use crate::forwarding::large_results::RowsRequest;
 use crate::forwarding::messages::{ForwardedReply, ForwardedRequest, LoadStream};
 use crate::forwarding::stream::{self as forward_stream, ForwardStream};
 use crate::instance::active_requests::ActiveRequestsQuery;
+use crate::mount_registry::LeaseHolder;
 use wallaby_consensus::cluster::join_auth::HasUsersRequest;
 use wallaby_consensus::cluster::recent::{EventsRequest, SamplesRequest};
 use wallaby_consensus::leadership::host_heartbeats;
@@ -96,6 +97,7 @@ fn decoders(kind: Kind) -> Option<[Decoder; 2]> {
         Kind::LogEnd => call::<LogEndRequest>(),
         Kind::HasCommit => call::<HasCommitRequest>(),
         Kind::Init => call::<crate::slot::init::InitMessage>(),
+        Kind::ReadLease => call::<LeaseHolder>(),
         Kind::HasUsers => call::<HasUsersRequest>(),
         Kind::LogPage => call::<PageRequest>(),
         Kind::ActiveRequests => call::<ActiveRequestsQuery>(),

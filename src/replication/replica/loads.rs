@@ -25,6 +25,7 @@ use crate::forwarding::peer_error::PeerError;
 use crate::loads::preparation::{Preparation, Prepared};
 use crate::loads::steps::FileLoad;
 use crate::maintenance::Maintenance;
+use crate::mounts::Mounts;
 use crate::reads::Reads;
 use crate::restore::Restore;
 use crate::settings_leader::{SettingsLeader, WRITE_TIMEOUT};
@@ -70,6 +71,7 @@ pub(crate) struct Loads {
     writer_thread: Arc<WriterHandle>,
     quorum_space: Arc<QuorumSpace>,
     maintenance: Arc<Maintenance>,
+    mounts: Arc<Mounts>,
     /// Allows one load at a time.
     permits: Arc<Semaphore>,
 }
@@ -85,6 +87,7 @@ impl Loads {
         settings_leader: &Arc<SettingsLeader>,
         writes: &Arc<WriteQueue>,
         maintenance: &Arc<Maintenance>,
+        mounts: &Arc<Mounts>,
     ) -> Arc<Self> {
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(1)),
@@ -103,6 +106,7 @@ impl Loads {
             writer_thread: Arc::clone(&store.writer_thread),
             quorum_space: QuorumSpace::new(env, store, &group.consensus, &group.progress),
             maintenance: Arc::clone(maintenance),
+            mounts: Arc::clone(mounts),
         })
     }
 
@@ -151,6 +155,7 @@ impl Loads {
     ) -> Result<SqlResponse, LeaderError> {
         let http_addr = &self.consensus.member().http_addr;
         if let Some(CacheLookup::Hit(reply, _)) = key.map(|key| self.reply_cache.lookup(key)) {
+            self.mounts.wait_current().await;
             return Ok(served(reply, None, http_addr));
         }
         // The archive recognizes a restore only if it is the first commit.
@@ -193,6 +198,7 @@ impl Loads {
         if reply.error.is_none() {
             reply.add_notices(notices);
         }
+        self.mounts.wait_current().await;
         Ok(served(reply, raft_index, http_addr))
     }
 

@@ -1,4 +1,7 @@
-//! The registry of the mounts that are connected to this node while it is the leader.
+//! The registry of the mounts that are connected to this node while it is the leader, and
+//! the wait for them that precedes the acknowledgement of a commit.
+
+mod read_leases;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,8 +10,11 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
+use tokio::time::timeout_at;
 
-use wallaby_mount_protocol::{CommandState, MountId, Report};
+pub(crate) use read_leases::LeaseHolder;
+use read_leases::ReadLeases;
+use wallaby_mount_protocol::{CommandState, MountId, READ_LEASE_TIME, Report};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::status::mounts::{MountState, MountStatus, MountsStatus};
@@ -20,6 +26,10 @@ pub(crate) struct MountRegistry {
     /// By the number of their connection.
     mounts: watch::Sender<BTreeMap<u64, ConnectedMount>>,
     connections: AtomicU64,
+    /// Locked after `mounts`, whose subscribers are woken when a lease ends early.
+    read_leases: Mutex<ReadLeases>,
+    /// An index that includes every acknowledged commit, while any mount is connected.
+    required_index: AtomicU64,
     /// The names of the mounts that have stopped responding, and since when, oldest first.
     silent: Mutex<Vec<(String, Instant)>>,
     /// The mount that has most recently disconnected with the lease, after its command had failed.
@@ -55,6 +65,8 @@ pub(crate) struct ConnectedMount {
     applied_index: u64,
     /// The commit that it must have by the next heartbeat.
     due_index: u64,
+    /// Whether the connection is about to end, so that it gets no further read lease.
+    is_leaving: bool,
     pub(crate) has_write_lock: bool,
     /// Whether change data capture would break its programs.
     pub(crate) writes: bool,
@@ -86,6 +98,7 @@ impl ConnectedMount {
             state_since: Instant::now(),
             applied_index: 0,
             due_index,
+            is_leaving: false,
             has_write_lock: false,
             writes: writes && may_write,
             wants_lease: false,
@@ -162,6 +175,18 @@ impl ConnectedMount {
         self.state == MountState::Current
     }
 
+    const fn holder(&self) -> LeaseHolder {
+        LeaseHolder {
+            id: self.id.0,
+            may_write: self.may_write,
+        }
+    }
+
+    /// Whether this is the connection of `holder`, and has applied the commit at `index`.
+    fn covers(&self, holder: LeaseHolder, index: u64) -> bool {
+        !self.is_control && self.holder() == holder && self.applied_index >= index
+    }
+
     fn is_awaited(&self, index: u64) -> bool {
         self.state == MountState::Current && self.applied_index < index
     }
@@ -176,6 +201,7 @@ fn printable(text: &str, characters_max: usize) -> String {
 pub(crate) struct MountRegistration<'a> {
     registry: &'a MountRegistry,
     connection: u64,
+    holder: LeaseHolder,
 }
 
 impl MountRegistration<'_> {
@@ -185,6 +211,56 @@ impl MountRegistration<'_> {
         let mut result = None;
         mounts.send_modify(|all| result = all.get_mut(&self.connection).map(change));
         result
+    }
+
+    pub(crate) const fn holder(&self) -> LeaseHolder {
+        self.holder
+    }
+
+    /// Records a renewal by a mount that has applied `index`. Returns `false` if the mount lags,
+    /// because its lease would delay each commit in vain.
+    pub(crate) fn renew_lease(&self, index: u64) -> bool {
+        let renew = |mount: &mut ConnectedMount| {
+            if index > mount.applied_index {
+                mount.record_applied(index);
+            }
+            let keeps_up = mount.state == MountState::Current || index >= self.required_index();
+            let is_renewed = keeps_up && !mount.is_leaving;
+            if is_renewed {
+                self.registry.record_read_lease(self.holder);
+            }
+            is_renewed
+        };
+        self.update(renew) == Some(true)
+    }
+
+    /// The commit without which a read lease that is granted now is not valid.
+    pub(crate) fn required_index(&self) -> u64 {
+        self.registry.required_index.load(Ordering::SeqCst)
+    }
+
+    /// Has no effect if a later connection of the same mount has replaced this one.
+    pub(crate) fn end_lease(&self) {
+        self.update(|_| self.registry.read_leases.lock().end(self.holder));
+    }
+
+    /// Denies all further renewals, and returns whether this connection has a read lease.
+    pub(crate) fn stop_renewals(&self) -> bool {
+        let stop = |mount: &mut ConnectedMount| {
+            mount.is_leaving = true;
+            !mount.is_control && self.has_lease()
+        };
+        self.update(stop) == Some(true)
+    }
+
+    pub(crate) async fn wait_lease_ended(&self) {
+        let mut mounts = self.registry.mounts.subscribe();
+        drop(mounts.wait_for(|_| !self.has_lease()).await);
+    }
+
+    fn has_lease(&self) -> bool {
+        let leases = self.registry.read_leases.lock();
+        leases.expiry(|holder| holder == self.holder).is_some()
     }
 }
 
@@ -202,7 +278,11 @@ impl MountRegistry {
             .lock()
             .take_if(|(silent, _)| mount.is_control && silent.name == mount.name);
         let connection = self.connections.fetch_add(1, Ordering::Relaxed);
+        let holder = mount.holder();
         self.mounts.send_modify(|all| {
+            if !mount.is_control {
+                self.read_leases.lock().end(holder);
+            }
             all.retain(|_, other| {
                 (other.id, other.is_control) != (mount.id, mount.is_control)
                     || other.may_write && !mount.may_write
@@ -212,6 +292,7 @@ impl MountRegistry {
         MountRegistration {
             registry: self,
             connection,
+            holder,
         }
     }
 
@@ -307,41 +388,77 @@ impl MountRegistry {
         self.recall.notify_waiters();
         let mut mounts = self.mounts.subscribe();
         let returned = mounts.wait_for(|all| !all.values().any(|mount| mount.has_write_lock));
-        drop(tokio::time::timeout_at(deadline.into(), returned).await);
+        drop(timeout_at(deadline.into(), returned).await);
     }
 
-    /// Waits until the current mounts have applied a commit. Those that take too long become late.
+    /// Whether any mount is connected, or may still have a read lease.
+    pub(crate) fn has_readers(&self) -> bool {
+        let is_connected = !self.mounts.borrow().is_empty();
+        is_connected || self.read_leases.lock().expiry(|_| true).is_some()
+    }
+
+    /// Makes the commit at `index` a condition of all later read leases.
+    pub(crate) fn require(&self, index: u64) {
+        self.required_index.fetch_max(index, Ordering::SeqCst);
+    }
+
+    /// Records a read lease that this node or another leader grants.
+    pub(crate) fn record_read_lease(&self, holder: LeaseHolder) {
+        self.read_leases.lock().renew(holder);
+    }
+
+    /// Waits until each mount has applied a commit, or is late and has no read lease.
     ///
     /// A user who may only read must not be able to throttle the writers. Those mounts therefore
     /// share one allowance for delays, which reconnecting does not renew.
     pub(crate) async fn wait_applied(&self, index: u64) {
-        self.wait_for_group(index, true, APPLY_TIMEOUT).await;
+        self.require(index);
+        // Later renewals include the commit, so only the leases that exist now can matter.
+        let deadline = Instant::now() + READ_LEASE_TIME;
+        self.wait_for_group(index, true, deadline).await;
         let now = Instant::now();
         let full_at = self
             .allowance_full_at
             .lock()
             .map_or(now, |full_at| full_at.max(now));
-        let allowance = APPLY_TIMEOUT.saturating_sub((full_at - now) / ALLOWANCE_RATIO);
-        self.wait_for_group(index, false, FREE_DELAY + allowance)
+        let allowance = READ_LEASE_TIME.saturating_sub((full_at - now) / ALLOWANCE_RATIO);
+        self.wait_for_group(index, false, deadline.min(now + FREE_DELAY + allowance))
             .await;
         let used = now.elapsed().saturating_sub(FREE_DELAY).min(allowance);
-        *self.allowance_full_at.lock() = Some(full_at + used * ALLOWANCE_RATIO);
+        // Commits that wait at the same time are charged once.
+        let mut charged = self.allowance_full_at.lock();
+        *charged = (*charged).max(Some(full_at + used * ALLOWANCE_RATIO));
     }
 
-    async fn wait_for_group(&self, index: u64, may_write: bool, timeout: Duration) {
+    async fn wait_for_group(&self, index: u64, may_write: bool, deadline: Instant) {
         let is_awaited =
             |mount: &ConnectedMount| mount.may_write == may_write && mount.is_awaited(index);
+        let late_at = Instant::now() + APPLY_TIMEOUT;
         let mut mounts = self.mounts.subscribe();
         let applied = mounts.wait_for(|all| !all.values().any(is_awaited));
-        if tokio::time::timeout(timeout, applied).await.is_ok() {
-            return;
+        let is_applied = timeout_at(late_at.min(deadline).into(), applied)
+            .await
+            .is_ok();
+        if !is_applied && late_at <= deadline {
+            self.mounts.send_modify(|all| {
+                for late in all.values_mut().filter(|mount| is_awaited(mount)) {
+                    late.set_state(MountState::Late);
+                    late.due_index = late.due_index.max(index);
+                }
+            });
         }
-        self.mounts.send_modify(|all| {
-            for late in all.values_mut().filter(|mount| is_awaited(mount)) {
-                late.set_state(MountState::Late);
-                late.due_index = index;
-            }
-        });
+        loop {
+            let expiry = {
+                let all = mounts.borrow_and_update();
+                let is_behind = |holder| !all.values().any(|mount| mount.covers(holder, index));
+                let leases = self.read_leases.lock();
+                leases.expiry(|holder| holder.may_write == may_write && is_behind(holder))
+            };
+            let Some(expiry) = expiry.filter(|_| Instant::now() < deadline) else {
+                return;
+            };
+            let _ = timeout_at(expiry.min(deadline).into(), mounts.changed()).await;
+        }
     }
 
     /// Notes that a mount with an open transaction is looking for the leader.
@@ -393,7 +510,7 @@ pub(crate) const SILENCE_AGE_MAX: Duration = Duration::from_secs(600);
 const SILENT_MOUNTS_MAX: usize = 16;
 const NAME_CHARACTERS_MAX: usize = 128;
 const CAUSE_CHARACTERS_MAX: usize = 512;
-/// The delay that a frozen mount causes for one commit of another.
+/// How long a commit waits for a mount that has no read lease, before that counts as late.
 const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay per commit that does not count: ample for a mount in the same region.
 const FREE_DELAY: Duration = Duration::from_millis(10);

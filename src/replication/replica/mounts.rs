@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `link` | what the exchanges with one mount share |
 //! | `follow` | sends commits and snapshots |
+//! | `read_lease` | lets a mount serve reads while commits wait for it |
 //! | `statistics` | publishes the results of a program's ANALYZE |
 //! | `write` | lends the write lock, and commits submitted pages |
 //! | `lease` | decides which mount runs its command |
@@ -13,6 +14,7 @@ mod connection;
 mod follow;
 mod lease;
 mod link;
+mod read_lease;
 mod statistics;
 mod write;
 
@@ -23,7 +25,7 @@ use futures_util::stream::BoxStream;
 use tokio::sync::{Mutex, Notify};
 
 use crate::feed::Changes;
-use crate::mount_registry::{MountRegistry, ReportingMount};
+use crate::mount_registry::{LeaseHolder, MountRegistry, ReportingMount};
 use crate::mounts::lease::Tenure;
 use crate::mounts::statistics::StatisticsWatch;
 use crate::restore::Restore;
@@ -58,6 +60,8 @@ pub struct MountRequest {
     pub reclaims: bool,
     /// Whether the last application is to be forgotten, unless it runs.
     pub rebinds: bool,
+    /// Whether the mount knows the messages about read leases.
+    pub knows_read_leases: bool,
     /// The ID of the application, if the mount has a command.
     pub application: Option<u64>,
     /// The UUID of a named database.
@@ -135,6 +139,20 @@ impl Mounts {
     pub(crate) fn status(&self) -> MountsStatus {
         let lease = self.settings.get().mount_lease;
         self.mount_registry.status(lease, self.last_commit())
+    }
+
+    /// Waits until no mount can begin a read without the commits so far. Every acknowledgement of
+    /// a client's write must follow this call.
+    pub(crate) async fn wait_current(&self) {
+        if self.mount_registry.has_readers() {
+            // Boxed, to keep the future of every write small.
+            Box::pin(self.mount_registry.wait_applied(self.last_commit())).await;
+        }
+    }
+
+    /// Records a read lease that the leader has granted, in case this node succeeds it.
+    pub(crate) fn record_read_lease(&self, holder: LeaseHolder) {
+        self.mount_registry.record_read_lease(holder);
     }
 
     /// What the mounts report about their commands and their programs.

@@ -7,13 +7,15 @@
 //!
 //! The parameter `reclaim` announces that the mount lost its connection during a transaction. A
 //! mount with a command passes the ID of its application as `file`, and `rebind` makes the leader
-//! forget the recorded one.
+//! forget the recorded one. The header [`READ_LEASE_HEADER`] asks for the exchange *read*, which
+//! release 0.6.0 lacks. A leader that has it sends `OffersReadLeases` before its first heartbeat.
 //!
 //! After `Hello` and `Welcome`, a connection can carry these exchanges:
 //!
 //! | Exchange | [`MountMessage`] | [`LeaderMessage`] |
 //! |---|---|---|
 //! | follow | `Follow`, `Pause`, `Hashes`, `Applied` | `Following`, `Update` |
+//! | read | `RenewReadLease`, `ReturnReadLease` | `ReadLease`, `RecallReadLease` |
 //! | write | `Lock`, `Pages`, `Submit`, `Unlock` | `Lock`, `Committed`, `Rejected` |
 //! | lease | `Renew`, `Yield`, `Release` | `Leased`, `NotLeased`, `Released`, `Recall` |
 //! | health | `Report` | |
@@ -23,7 +25,7 @@
 //! pages or a disk on either side. It has the parameter `version=2`.
 //!
 //! An index is that of a commit in the Raft log, and identifies a state of the database. Hashes are
-//! those of `wallaby-wal`. A change to any message needs a new [`VERSION`].
+//! those of `wallaby-wal`. A change to any message needs a new [`VERSION`]. New messages go last.
 
 use std::time::Duration;
 
@@ -36,12 +38,16 @@ pub const PATH: &str = "/wallaby/mount";
 /// The header with the first eight hexadecimal digits of the node's cluster ID. Every response at
 /// [`PATH`] has it, also a rejection, so that a mount needs no credentials to tell clusters apart.
 pub const CLUSTER_HEADER: &str = "x-wallaby-cluster";
+/// The request header with which a mount says that it knows read leases.
+pub const READ_LEASE_HEADER: &str = "x-wallaby-read-lease";
 /// The value of the parameter `version`.
 pub const VERSION: &str = "1";
 /// The value of that parameter for a control connection.
 pub const CONTROL_VERSION: &str = "2";
 /// How often each side sends a heartbeat.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a read lease lasts, from the request. A mount that dies delays commits for this long.
+pub const READ_LEASE_TIME: Duration = Duration::from_secs(2);
 /// The size of the page images in one message, at most.
 pub const PAGES_BYTES_MAX: usize = 128 << 10;
 
@@ -61,7 +67,7 @@ pub struct Page {
 /// A message from a mount.
 #[derive(Clone, Debug, Decode, Encode, Eq, PartialEq)]
 pub enum MountMessage {
-    /// The first message.
+    /// The first message. The mount has given up the read lease of any earlier connection.
     Hello {
         /// Replaces an earlier connection with the same ID.
         id: MountId,
@@ -102,6 +108,11 @@ pub enum MountMessage {
     Report(Report),
     /// Asks that the lease pass to the standby with this name, or to any.
     Move(Option<String>),
+    /// Asks for the read lease, with the index that the mount has applied. The next request must
+    /// wait for the reply.
+    RenewReadLease(u64),
+    /// The mount has suspended new reads, and will not use the reply to an earlier renewal.
+    ReturnReadLease,
 }
 
 /// The health of a mount, as far as it concerns one database. Each text is a cause without a
@@ -162,7 +173,7 @@ pub enum LeaderMessage {
     Heartbeat {
         /// The last commit.
         index: u64,
-        /// Whether the commits of other mounts wait for this mount.
+        /// Whether the mount applies the commits in time.
         is_current: bool,
     },
     /// The reply to `Follow`. Earlier updates belong to an earlier request.
@@ -194,6 +205,13 @@ pub enum LeaderMessage {
     Moved(Result<String, String>),
     /// The reply to the parameter `describe`.
     Description(Description),
+    /// The reply to [`READ_LEASE_HEADER`].
+    OffersReadLeases,
+    /// The reply to `RenewReadLease`. Once the mount has applied this index, it has every commit
+    /// that is acknowledged within [`READ_LEASE_TIME`] of its request. `None` denies the renewal.
+    ReadLease(Option<u64>),
+    /// The mount is to return its read lease, because the connection is about to end.
+    RecallReadLease,
 }
 
 /// What a mount needs to tell whether a database is the one that its path belongs to.

@@ -12,6 +12,7 @@ mod files;
 mod fixture;
 mod namespaces;
 mod random;
+mod reads;
 mod relay;
 
 use fixture::{COUNTER, Fixture, INCREMENT, assert_rejected, shell, wait_for};

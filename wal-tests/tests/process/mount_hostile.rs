@@ -124,7 +124,7 @@ fn random_message(random: &mut Random, index: u64) -> MountMessage {
     let long = random.pick(&[0, 1, 2, index - 1, index, index, index + 1, u64::MAX]);
     let number = random.pick(&[0, 1, 2, 10, 262_145, u32::MAX]);
     let image = vec![0xff; random.pick(&[0, 100, PAGE, PAGE, PAGE + 1])];
-    match random.below(17) {
+    match random.below(19) {
         0 => hello(long, ""),
         1 | 2 => MountMessage::Follow(random.chance(70).then_some(long)),
         3 => MountMessage::Pause,
@@ -140,6 +140,8 @@ fn random_message(random: &mut Random, index: u64) -> MountMessage {
             command: Some(wallaby_mount_protocol::CommandState::Standby),
             failure: Some("\u{1b}".repeat(image.len())),
         }),
+        15 => MountMessage::RenewReadLease(long),
+        16 => MountMessage::ReturnReadLease,
         10 | 11 => MountMessage::Pages(vec![Page { number, image }; random.below(3)]),
         _ => MountMessage::Submit(Submission {
             sequence: random.pick(&[0, u64::MAX]),

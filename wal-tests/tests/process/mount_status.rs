@@ -119,7 +119,7 @@ fn full_cache_and_silence_are_reported() {
     let written = cluster.client().execute_sql(&hosts[0], "CREATE TABLE t(a)");
     let _ = written.expect_success();
     full.wait_log("No space left");
-    wait_shown(&mut cluster, &["The mount full may serve old data"]);
+    wait_shown(&mut cluster, &["The mount full is out of date"]);
     assert!(full.stop().success());
     wait_shown(&mut cluster, &["The mount frozen has stopped responding"]);
     frozen.resume();

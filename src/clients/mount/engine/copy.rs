@@ -10,6 +10,7 @@ use fuser::{INodeNo, Notifier};
 
 use crate::files::cache::{Cache, CacheError, Location};
 use crate::files::locks::{LockHolder, WAL_READERS};
+use crate::files::read_access::{ReadAccess, SUSPENSION_OFFSET};
 use crate::files::transaction::Transaction;
 use crate::files::wal_index::FRAMES_MAX;
 use crate::files::{FileKind, Files};
@@ -88,7 +89,7 @@ impl Injection {
 }
 
 impl LocalCopy {
-    pub(crate) fn new(cache: Cache, right: WriteRight) -> Self {
+    pub(crate) fn new(cache: Cache, right: WriteRight, access: ReadAccess) -> Self {
         Self {
             header: IndexHeader {
                 change: 0,
@@ -99,7 +100,7 @@ impl LocalCopy {
                 frame_checksum: Checksum::default(),
                 salts: Salts::default(),
             },
-            files: Arc::new(Files::new(cache, right)),
+            files: Arc::new(Files::new(cache, right, access)),
             failure: None,
             version: Version::default(),
             backfilled: 0,
@@ -118,6 +119,21 @@ impl LocalCopy {
         self.files.cache.resize_main(version.page_count)?;
         self.publish(&[], version);
         Ok(())
+    }
+
+    /// Lets programs begin transactions, or keeps them from that.
+    pub(crate) fn set_read_access(&mut self, access: ReadAccess) {
+        let previous = std::mem::replace(&mut *self.files.read_access.lock(), access);
+        if previous.is_suspended() != access.is_suspended() {
+            self.store(SUSPENSION_OFFSET, &[access.is_suspended().into()]);
+        }
+    }
+
+    /// Suspends reads again, in case a writer has stored its own headers since.
+    pub(crate) fn repeat_suspension(&mut self) {
+        if self.files.read_access().is_suspended() {
+            self.store(SUSPENSION_OFFSET, &[1]);
+        }
     }
 
     /// Tells the supervisor whether the database has tables. An unreadable schema counts as some.
@@ -395,7 +411,10 @@ impl LocalCopy {
         }
         // Both copies of the header are stored at once, because a reader that finds them different
         // asks for the write lock.
-        self.store(0, [self.header.encode(); 2].as_flattened());
+        let mut headers = [self.header.encode(); 2];
+        let headers = headers.as_flattened_mut();
+        headers[SUSPENSION_OFFSET] = self.files.read_access().is_suspended().into();
+        self.store(0, headers);
         let mut locks = self.files.locks.lock();
         (locks.published_frames, locks.awaits_readers) =
             (self.header.frame_max, self.is_wal_long());

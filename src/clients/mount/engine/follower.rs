@@ -34,7 +34,9 @@ pub(crate) struct Follower {
     failed_at: Option<Instant>,
     /// Whether the last heartbeat found the mount behind.
     is_late: bool,
-    /// Why reads may return old data, as last logged.
+    /// Whether the mount knows of a commit that it cannot apply for now.
+    is_stuck: bool,
+    /// Why the copy is out of date, as last logged.
     pub(crate) staleness: Option<String>,
 }
 
@@ -49,6 +51,10 @@ impl Follower {
     /// frames.
     pub(crate) const fn is_idle(&self) -> bool {
         matches!(self.stream, Stream::Idle)
+    }
+
+    pub(crate) const fn is_stuck(&self) -> bool {
+        self.is_stuck
     }
 
     pub(crate) const fn is_appending(&self) -> bool {
@@ -81,6 +87,7 @@ impl Follower {
                 is_usable.then_some(copy.version.index),
             ));
             self.stream = Stream::Requested;
+            self.is_stuck = self.has_failed();
         }
     }
 
@@ -114,7 +121,7 @@ impl Follower {
     }
 
     /// Applies an update. Only a failure of the first copy is returned: later, programs depend on
-    /// the mount, which therefore keeps serving old data and tries again.
+    /// the mount, which therefore keeps running and tries again.
     pub(crate) fn on_update(
         &mut self,
         update: Update,
@@ -143,17 +150,19 @@ impl Follower {
                 self.needs_repair |= !matches!(error, CacheError::Io(_) | CacheError::WalFull);
                 copy.files.vitals.record_cache_error(&error);
                 self.failed_at = Some(Instant::now());
+                self.is_stuck = true;
                 self.report(Some(error.to_string()));
             }
         }
         if self.is_idle() {
-            self.failed_at = None;
+            (self.failed_at, self.is_stuck) = (None, false);
             outbox.send(&MountMessage::Applied(copy.version.index));
         }
         Ok(())
     }
 
     fn report_blocked(&mut self, pid: u32) {
+        self.is_stuck = true;
         self.report(Some(format!(
             "process {pid} has an open write transaction that can no longer commit; end it"
         )));
@@ -162,7 +171,7 @@ impl Follower {
     fn report(&mut self, staleness: Option<String>) {
         match &staleness {
             _ if staleness == self.staleness => {}
-            Some(cause) => tracing::warn!("reads may return old data: {cause}"),
+            Some(cause) => tracing::warn!("the mount is out of date: {cause}"),
             None => tracing::info!("the mount is up to date"),
         }
         self.staleness = staleness;

@@ -243,7 +243,9 @@ impl Writer {
         let may_write = !waiter.is_denied && right != WriteRight::Standby;
         let is_latest =
             matches!(&self.lock, ClusterLock::Held(grant) if grant.index <= copy.version.index);
-        if follower.is_idle() && (is_latest || !may_write) {
+        // While reads are suspended, the waiter may be a reader that wants to repair the header.
+        let is_suspended = copy.files.read_access().is_suspended();
+        if !is_suspended && follower.is_idle() && (is_latest || !may_write) {
             copy.begin_transaction(holder, pid);
             self.program = Some(Program {
                 holder,
@@ -260,7 +262,8 @@ impl Writer {
             return None;
         }
         let yields = self.yield_until.is_some_and(|until| Instant::now() < until);
-        if may_write && follower.keeps_up() && !yields && self.lock.request(false, outbox) {
+        let is_ready = follower.keeps_up() && !is_suspended;
+        if may_write && is_ready && !yields && self.lock.request(false, outbox) {
             self.stalled_since = None;
         }
         let is_queued = matches!(self.lock, ClusterLock::Queued);

@@ -5,11 +5,12 @@
 
 use std::ops::RangeInclusive;
 
-use wallaby_wal::index::{LOCK_CHECKPOINT, LOCK_READ_0, LOCK_WRITE, LOCKS_OFFSET};
+use wallaby_wal::index::{LOCK_CHECKPOINT, LOCK_READ_0, LOCK_RECOVER, LOCK_WRITE, LOCKS_OFFSET};
 
 /// The byte of SQLite's write lock. The engine grants that lock, so it is not in the [`LockTable`].
 pub(crate) const WRITE: u64 = byte(LOCK_WRITE);
 pub(crate) const CHECKPOINT: u64 = byte(LOCK_CHECKPOINT);
+pub(crate) const RECOVER: u64 = byte(LOCK_RECOVER);
 /// The lock of the readers that ignore the WAL.
 const MAIN_READER: u64 = byte(LOCK_READ_0);
 /// The locks of the readers of the WAL. Restarting the WAL takes all of them.

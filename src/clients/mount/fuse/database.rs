@@ -18,8 +18,11 @@ use fuser::{
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::files::cache::CacheError;
-use crate::files::locks::{CHECKPOINT, CONNECTED, LockHolder, READERS, WAL_READERS, WRITE};
-use crate::files::transaction::WriteError;
+use crate::files::locks::{
+    CHECKPOINT, CONNECTED, LockHolder, READERS, RECOVER, WAL_READERS, WRITE,
+};
+use crate::files::read_access::ReadAccess;
+use crate::files::transaction::{Transaction, WriteError};
 use crate::files::wal_index::FILE_BYTES;
 use crate::files::{BeginRequest, CheckpointRequest, CommitRequest, Event, FileKind, Files};
 use crate::fuse::programs::{PENDING, Progress, SHARED};
@@ -69,6 +72,9 @@ impl MountedDatabase {
     ) {
         let flags = match (kind, mode.acc_mode()) {
             (FileKind::Main, OpenAccMode::O_RDONLY) if self.pin(request, mode, handle) => {
+                if matches!(self.files.read_access(), ReadAccess::Rejected) {
+                    self.files.warnings.warn(Some(request.pid()), OLD_COPY);
+                }
                 if self.files.pins.lock().is_in_main_file(handle) {
                     return self.files.open_pinned(handle, reply);
                 }
@@ -183,6 +189,7 @@ impl MountedDatabase {
         let holder = request.holder;
         let locks = &self.files.locks;
         let is_connecting = *bytes.start() == CONNECTED;
+        let access = self.files.read_access();
         let is_granted = match (*bytes.start(), is_exclusive) {
             // A writer always holds a read lock. Any other process that asks for the write lock is
             // a reader that saw a torn header, and retries when it is denied.
@@ -192,7 +199,12 @@ impl MountedDatabase {
             (CHECKPOINT, true) => {
                 return self.send(Event::Checkpoint(CheckpointRequest::Lock(request.reply)));
             }
-            (_, true) if bytes == WAL_READERS => self.restart_wal(holder),
+            // A restart stores new headers, which would end a suspension of reads.
+            (_, true) if bytes == WAL_READERS => access.is_allowed() && self.restart_wal(holder),
+            (RECOVER, false) if matches!(access, ReadAccess::Rejected) => false,
+            // A reader that cannot write to shared memory would report the headers as corrupt.
+            (WRITE, false) if access.is_suspended() => false,
+            (byte, false) if READERS.contains(&byte) && !self.may_read(access, holder) => false,
             (byte, _) if byte != *bytes.end() || !(WRITE..=CONNECTED).contains(&byte) => false,
             // Other exclusive locks would let a program recover or delete the WAL-index, which the
             // mount maintains.
@@ -212,6 +224,12 @@ impl MountedDatabase {
         } else {
             request.reply.error(Errno::EAGAIN);
         }
+    }
+
+    /// A writer is exempt, because it moves to another read lock when it appends its first frame.
+    fn may_read(&self, access: ReadAccess, holder: LockHolder) -> bool {
+        let is_own = |transaction: &Transaction| transaction.holder.owner == holder.owner;
+        access.is_allowed() || self.files.transaction.lock().as_ref().is_some_and(is_own)
     }
 
     fn restart_wal(&self, holder: LockHolder) -> bool {
@@ -254,5 +272,6 @@ pub(crate) fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).expect("the kernel's lengths have 32 bits")
 }
 
+const OLD_COPY: &str = "a copy of the file that is made now may lack the latest commits";
 /// How long a copy waits for older readers and sightings, before it bypasses the kernel's cache.
 const READERS_TIMEOUT: Duration = Duration::from_millis(500);

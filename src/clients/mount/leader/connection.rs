@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use wallaby_mount_protocol::{
     CLUSTER_HEADER, CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH,
-    VERSION, frame,
+    READ_LEASE_HEADER, VERSION, frame,
 };
 
 /// Why a node does not serve the mount, or no longer does.
@@ -160,6 +160,7 @@ impl Connection {
             url.authority().map_or("", |authority| authority.as_str()),
         )
         .header(CONTENT_TYPE, "application/octet-stream")
+        .header(READ_LEASE_HEADER, "1")
         // A node that rejects the request must not wait for the end of its body.
         .header(EXPECT, "100-continue");
         if let Some(authorization) = &*authentication.authorization.borrow() {

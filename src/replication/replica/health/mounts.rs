@@ -39,7 +39,7 @@ fn lag(mount: &MountStatus) -> Option<Problem> {
             "The mount's log says which. End that transaction, or check the disk of its --cache.",
         ),
     };
-    let cause = format!("The mount {} may serve old data: {cause}.", mount.name);
+    let cause = format!("The mount {} is out of date: {cause}.", mount.name);
     (mount.state_age >= time_max).then(|| Problem::warning(cause, remedy))
 }
 
@@ -47,7 +47,7 @@ fn silence(status: &MountsStatus) -> Option<Problem> {
     let ages = LATE_TIME_MAX..SILENCE_AGE_MAX;
     let (name, _) = status.silent.iter().find(|(_, age)| ages.contains(age))?;
     Some(Problem::warning(
-        format!("The mount {name} has stopped responding, and may serve old data."),
+        format!("The mount {name} has stopped responding, so it is out of date."),
         "Check its host, its network, and the disk of its --cache. If the host was retired, \
          restart this node, or wait for ten minutes.",
     ))

@@ -95,7 +95,9 @@ impl Replica {
             self.reads.read_as_leader(run, timeout).await?
         } else {
             self.settings_leader.check_writable().await?;
-            self.writes.write(run.program, run.key, timeout).await?
+            let written = self.writes.write(run.program, run.key, timeout).await?;
+            self.mounts.wait_current().await;
+            written
         };
         Ok(served(
             reply,
@@ -232,7 +234,7 @@ impl Replica {
                     .map_err(LeaderError::from)
             }
             Operation::Session(work) => {
-                let served = Box::pin(self.transactions.serve_session(*work, timeout)).await;
+                let served = Box::pin(self.serve_session(*work, timeout)).await;
                 served.map(OperationResult::Session)
             }
             Operation::Settings(request) => {
@@ -313,6 +315,7 @@ impl Replica {
             }));
             failed = summaries.iter().any(Result::is_err);
         }
+        self.mounts.wait_current().await;
         Ok(summaries)
     }
 

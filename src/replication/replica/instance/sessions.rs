@@ -11,7 +11,7 @@ use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::requests::LeaderError;
 use wallaby_runtime::requests::session::{TransactionHandle, TransactionId, TransactionOwner};
-use wallaby_sql::{HeldReader, Segment};
+use wallaby_sql::{HeldReader, ReplayMode, Segment};
 use wallaby_store::transaction::registry::ReaderSlot;
 use wallaby_store::transaction::{Location, ReadTransaction};
 
@@ -26,13 +26,36 @@ impl Replica {
     ) -> Result<SessionReply, LeaderError> {
         self.restore.check_readable()?;
         if matches!(route, Route::Local) {
-            return self.transactions.serve_session(work, timeout).await;
+            return self.serve_session(work, timeout).await;
         }
         let forwarded = ForwardedRequest::new(Operation::Session(Box::new(work)), timeout, caller);
         match self.dispatch(route, forwarded).await? {
             OperationResult::Session(reply) => Ok(reply),
             other => Err(other.unexpected().into()),
         }
+    }
+
+    /// Performs `work` on this node. A reply that may acknowledge a commit waits for the mounts.
+    pub(super) async fn serve_session(
+        &self,
+        work: SessionOperation,
+        timeout: Duration,
+    ) -> Result<SessionReply, LeaderError> {
+        let may_commit = match &work {
+            SessionOperation::Begin { segment, .. } => segment.may_commit(),
+            SessionOperation::Continue {
+                handle, segment, ..
+            } => handle.reader.is_none() && segment.may_commit(),
+            SessionOperation::Replay(request) => {
+                matches!(request.replay.mode, ReplayMode::Commit(_)) || request.segment.may_commit()
+            }
+            SessionOperation::Abort(_) | SessionOperation::Preempt => false,
+        };
+        let reply = self.transactions.serve_session(work, timeout).await?;
+        if may_commit || matches!(reply, SessionReply::Committed | SessionReply::Replayed(_)) {
+            self.mounts.wait_current().await;
+        }
+        Ok(reply)
     }
 
     /// Performs `work` on the member with the Raft ID `node`. Returns `None` after any failure.
@@ -44,7 +67,7 @@ impl Replica {
         caller: Option<Credentials>,
     ) -> Option<SessionReply> {
         if node == self.group.consensus.raft_id() {
-            return self.transactions.serve_session(work, timeout).await.ok();
+            return self.serve_session(work, timeout).await.ok();
         }
         let mut members = self.group.consensus.known_members().into_iter();
         let member = members.find(|member| member.raft_id == node)?;

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::lease::LeaseRequest;
 use super::link::{Disconnect, Link, Output};
-use super::{ANY_APPLICATION, MountRequest, Mounts, follow, lease, write};
+use super::{ANY_APPLICATION, MountRequest, Mounts, follow, lease, read_lease, write};
 use crate::mount_registry::ConnectedMount;
 use crate::settings_leader::WRITE_TIMEOUT;
 use wallaby_consensus::cluster::recover_cluster::recovered_from;
@@ -113,7 +113,13 @@ impl Mounts {
 
 async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, output: Output) {
     let mut input = Input(request.input, Decoder::default());
-    let greeted = async { Ok::<_, Disconnect>((welcome(&mounts, &output)?, input.next().await?)) };
+    let greeted = async {
+        let page_size = welcome(&mounts, &output)?;
+        if request.knows_read_leases && !request.is_control {
+            output.send(&LeaderMessage::OffersReadLeases)?;
+        }
+        Ok::<_, Disconnect>((page_size, input.next().await?))
+    };
     let greeted = timeout(SILENCE_MAX, greeted).await;
     let Ok(Ok((page_size, MountMessage::Hello { id, name, writes }))) = greeted else {
         return tracing::debug!("a mount connected without a valid greeting");
@@ -140,27 +146,35 @@ async fn serve(mounts: Arc<Mounts>, leader: LeaderId, request: MountRequest, out
         own_index: 0.into(),
         activity: watch::Sender::new(Activity::Idle),
     };
+    // The commits before the registration may have been acknowledged without a wait.
+    mounts.mount_registry.require(mounts.last_commit());
+    exchange(&link, input, request.stop).await;
+}
 
-    let control = link.is_control;
+/// Runs all exchanges until one of them ends the connection.
+async fn exchange(link: &Link<'_>, input: Input, stop: BoxFuture<'static, ()>) {
+    let (mounts, control) = (link.mounts, link.is_control);
     tracing::info!(mount = link.name, control, "a mount has connected");
     let (follow, follow_messages) = mpsc::channel(1);
     let (write, write_messages) = mpsc::channel(2);
     let (lease, lease_requests) = watch::channel(LeaseRequest::None);
+    let (read_lease, renewals) = mpsc::channel(1);
     let mut exchanges = FuturesUnordered::from_iter([
-        dispatch(&link, input, follow, write, lease).boxed(),
-        follow::serve(&link, follow_messages).boxed(),
-        write::serve(&link, write_messages).boxed(),
-        lease::serve(&link, lease_requests).boxed(),
-        send_heartbeats(&link).boxed(),
-        watch_leadership(&link).boxed(),
-        stop_after_transaction(&link, request.stop).boxed(),
+        dispatch(link, input, follow, write, lease, read_lease).boxed(),
+        follow::serve(link, follow_messages).boxed(),
+        write::serve(link, write_messages).boxed(),
+        lease::serve(link, lease_requests).boxed(),
+        read_lease::serve(link, renewals).boxed(),
+        send_heartbeats(link).boxed(),
+        watch_leadership(link).boxed(),
+        stop_after_transaction(link, stop).boxed(),
     ]);
     if let Some(Err(reason)) = exchanges.next().await {
         tracing::info!(mount = link.name, control, %reason, "a mount has disconnected");
         let Some(mount) = link.registration.update(|mount| mount.clone()) else {
             return;
         };
-        if control && mounts.settings.get().mount_lease.holder == Some(id.0) {
+        if control && mounts.settings.get().mount_lease.holder == Some(link.id.0) {
             mounts.mount_registry.note_holder_left(mount);
         } else if !control && matches!(reason, Disconnect::Silent) {
             mounts.mount_registry.note_silent(&link.name);
@@ -210,6 +224,7 @@ async fn dispatch(
     follow: mpsc::Sender<MountMessage>,
     write: mpsc::Sender<MountMessage>,
     lease: watch::Sender<LeaseRequest>,
+    read_lease: mpsc::Sender<bool>,
 ) -> Result<Infallible, Disconnect> {
     let mount = &link.registration;
     // The receivers live as long as this function runs.
@@ -224,7 +239,11 @@ async fn dispatch(
             message => message?,
         };
         match message {
-            MountMessage::Follow(_) | MountMessage::Applied(_) | MountMessage::Lock { .. }
+            MountMessage::Follow(_)
+            | MountMessage::Applied(_)
+            | MountMessage::Lock { .. }
+            | MountMessage::RenewReadLease(_)
+            | MountMessage::ReturnReadLease
                 if link.is_control =>
             {
                 return Err(Disconnect::Unexpected);
@@ -250,6 +269,13 @@ async fn dispatch(
             | MountMessage::Unlock) => {
                 drop(write.send(message).await);
             }
+            MountMessage::RenewReadLease(index) => {
+                // A later index belongs to a history that this leader lacks.
+                let is_recorded = index <= link.mounts.last_commit() && mount.renew_lease(index);
+                let queued = read_lease.try_send(is_recorded);
+                queued.map_err(|_| Disconnect::Unexpected)?;
+            }
+            MountMessage::ReturnReadLease => mount.end_lease(),
             MountMessage::Renew(sent) => {
                 lease.send_replace(LeaseRequest::Renew(sent, Instant::now()));
             }
@@ -285,6 +311,7 @@ async fn watch_leadership(link: &Link<'_>) -> Result<Infallible, Disconnect> {
             confirmed_at = Instant::now();
         }
     }
+    read_lease::recall(link).await;
     Err(LeaderError::NotLeader.into())
 }
 
@@ -297,6 +324,7 @@ async fn stop_after_transaction(
         let registry = &link.mounts.mount_registry;
         registry.recall_lock(Instant::now() + STOP_TIMEOUT).await;
     }
+    read_lease::recall(link).await;
     Err(Disconnect::Stopped)
 }
 

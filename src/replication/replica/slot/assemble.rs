@@ -150,6 +150,7 @@ impl Slot {
             &leader,
             &writes,
             &maintenance,
+            &mounts,
         );
         let active_requests = Arc::clone(&self.active_requests);
         let monitor = HealthMonitor::new(

@@ -266,6 +266,14 @@ impl PeerHandler {
                 call.serve(|request| node.group.rollback_guard.has_commit(request))
                     .await
             }
+            Kind::ReadLease => {
+                let node = self.replica()?;
+                call.serve(|holder| async move {
+                    node.mounts.record_read_lease(holder);
+                    Ok(())
+                })
+                .await
+            }
             Kind::HasUsers => {
                 let has_users = self.0.resources.authorizer.has_credential_store();
                 call.serve(|HasUsersRequest| ready(Ok(has_users))).await

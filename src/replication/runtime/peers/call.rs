@@ -81,6 +81,8 @@ pub enum Kind {
     HasCommit,
     /// A step of `wallaby init`.
     Init,
+    /// Announces that a mount has a read lease. Needs cluster version 6.
+    ReadLease,
 }
 
 impl Kind {

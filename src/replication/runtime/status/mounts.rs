@@ -43,8 +43,7 @@ pub struct MountStatus {
     pub rejection: Option<(String, Duration)>,
 }
 
-/// Whether a mount keeps up. Only in the state `Current` do the commits of other mounts wait for
-/// it.
+/// Whether a mount keeps up. Commits wait for it while it is `Current`, or has a read lease.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub enum MountState {
     /// It is fetching what it missed while it was not following.

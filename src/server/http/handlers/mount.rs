@@ -8,7 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
 
-use wallaby_mount_protocol::{CONTROL_VERSION, VERSION};
+use wallaby_mount_protocol::{CONTROL_VERSION, READ_LEASE_HEADER, VERSION};
 use wallaby_replica::MountRequest;
 use wallaby_runtime::auth::client::Client;
 
@@ -35,12 +35,14 @@ pub(crate) async fn handle(
     }
     let context = RequestContext::of(&request);
     let uri = request.uri().clone();
+    let knows_read_leases = request.headers().contains_key(READ_LEASE_HEADER);
     let input = request.into_body().into_data_stream();
     let request = MountRequest {
         client,
         is_control,
         reclaims: parameters.flag("reclaim"),
         rebinds: parameters.flag("rebind"),
+        knows_read_leases,
         application: parameters.text("file").and_then(|id| id.parse().ok()),
         uuid: server.record.as_ref().map(|record| record.uuid.into()),
         input: input.scan((), |(), bytes| ready(bytes.ok())).boxed(),

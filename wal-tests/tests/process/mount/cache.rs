@@ -155,8 +155,9 @@ fn running_mount_rejects_another_cluster() {
     program.run("PRAGMA busy_timeout = 0");
     assert_contains(&program.run(INCREMENT), "error");
     mount.wait_log("another cluster");
-    assert_eq!(program.run(COUNTER), "1");
-    program.run("PRAGMA wal_checkpoint");
+    assert_contains(&program.run(COUNTER), "database is locked");
+    // A plain copy makes the mount move all commits to the main file.
+    fs::read(mount.database()).unwrap();
     assert!(mount.stop().success());
     super::binding::refuse_and_rebind(&mut mount, "belongs to a database");
     mount.spawn();

@@ -1,7 +1,7 @@
 //! The guarantees of COMMIT and of the write lock, under faults.
 
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use wal_tests::mount::Mount;
 use wal_tests::process::Signal;
@@ -14,14 +14,16 @@ use super::relay::Direction;
 
 /// Enough for a commit that wrongly does not wait.
 const BRIEFLY: Duration = Duration::from_millis(200);
-const STALE: &str = "reads may return old data";
+const STALE: &str = "the mount is out of date";
+const ALLOW_STALE: [&str; 1] = ["-allow-stale-reads"];
 
 #[test]
 fn commit_is_invisible_until_a_quorum_has_it() {
     let Some(mut fixture) = Fixture::start(2, &[]) else {
         return;
     };
-    let (a, b) = (fixture.mount(), fixture.mount());
+    // Without a quorum, other mounts suspend their reads.
+    let [a, b] = [(); 2].map(|()| Mount::start(&fixture.cluster.addresses(), &ALLOW_STALE));
     let (mut writer, mut readers) = (shell(&a), [shell(&a), shell(&b)]);
     for (before, level) in (0..).zip(["OFF", "NORMAL", "FULL", "EXTRA"]) {
         let begin = format!("PRAGMA synchronous = {level}; BEGIN; {INCREMENT}");
@@ -37,29 +39,6 @@ fn commit_is_invisible_until_a_quorum_has_it() {
         assert_eq!(writer.receive().unwrap(), "");
         fixture.assert_state(before + 1, &[&a, &b]);
     }
-}
-
-#[test]
-fn other_mount_shows_acknowledged_commit() {
-    let Some((mut fixture, relay)) = Fixture::behind_relay(&[]) else {
-        return;
-    };
-    relay.set_delay(Duration::from_millis(15));
-    let (a, b) = (fixture.mount(), relay.mount());
-    let (mut writer, mut reader) = (shell(&a), shell(&b));
-    let mut may_be_late = false;
-    for n in 1..=20 {
-        let begin = Instant::now();
-        assert_eq!(writer.run(INCREMENT), "");
-        // On an overloaded machine, the leader rightly stops waiting for the other mount.
-        may_be_late |= begin.elapsed() >= Duration::from_millis(500);
-        let is_current = reader.run(COUNTER) == n.to_string();
-        assert!(
-            is_current || may_be_late || b.log_text().contains(STALE),
-            "{n}"
-        );
-    }
-    fixture.assert_state(20, &[&a, &b]);
 }
 
 #[test]
@@ -141,7 +120,7 @@ fn frozen_program_loses_the_lock() {
         return;
     };
     let (a, b) = (fixture.mount(), fixture.mount());
-    let mut frozen = shell(&a);
+    let (mut frozen, mut reader) = (shell(&a), shell(&a));
     assert_eq!(
         frozen.run(&format!("BEGIN; UPDATE counter SET n = -1; {FILL}")),
         ""
@@ -149,11 +128,13 @@ fn frozen_program_loses_the_lock() {
     frozen.signal(Signal::STOP);
     assert_eq!(shell(&b).run(INCREMENT), "");
     a.wait_log(STALE);
-    assert_eq!(shell(&a).run(COUNTER), "0");
+    reader.send(COUNTER);
+    assert!(reader.is_blocked_for(BRIEFLY));
     frozen.signal(Signal::CONT);
     assert_rejected(&a, &mut frozen, "COMMIT", "");
     a.wait_log("the mount is up to date");
-    wait_for(&mut frozen, COUNTER, "1");
+    assert_eq!(reader.receive().unwrap(), "1");
+    assert_eq!(frozen.run(COUNTER), "1");
     fixture.assert_state(1, &[&a, &b]);
 }
 
@@ -240,7 +221,8 @@ fn cut_off_mount_reports_unknown_outcome_and_old_data() {
     let Some((mut fixture, relay)) = Fixture::behind_relay(&[]) else {
         return;
     };
-    let (a, b) = (relay.mount(), relay.mount());
+    let hosts = std::slice::from_ref(&relay.address);
+    let (a, b) = (relay.mount(), Mount::start(hosts, &ALLOW_STALE));
     let (mut program, mut other) = (shell(&a), shell(&b));
     assert_eq!(program.run(&format!("BEGIN; {INCREMENT}")), "");
     relay.discard(Direction::FromNode);
@@ -256,9 +238,10 @@ fn cut_off_mount_reports_unknown_outcome_and_old_data() {
     assert_contains(&program.receive().unwrap(), "disk I/O error");
     assert_contains(&a.log_text(), "commit outcome unknown");
     assert!(!a.log_text().contains("commit rejected"));
-    assert_eq!(program.run(COUNTER), "0");
+    program.send(COUNTER);
+    assert!(program.is_blocked_for(BRIEFLY));
     relay.heal();
-    wait_for(&mut program, COUNTER, "1");
+    assert_eq!(program.receive().unwrap(), "1");
     assert_eq!(program.run(INCREMENT), "");
     fixture.assert_state(2, &[&a, &b]);
 }

@@ -88,6 +88,13 @@ impl Relay {
         self.disconnect();
     }
 
+    /// Like [`Self::cut`], but the current connections stay open, and lose all their traffic.
+    pub(super) fn cut_silently(&self) {
+        self.state.lock().unwrap().is_down = true;
+        self.discard(Direction::ToNode);
+        self.discard(Direction::FromNode);
+    }
+
     /// Closes all connections, and those for one database until [`Self::heal`].
     pub(super) fn cut_database(&self, name: &str) {
         self.state.lock().unwrap().cut_request = Some(format!("POST /d/{name}/"));
