@@ -169,6 +169,8 @@ pub fn session_request(session: Session, steps: Vec<Step>, timeout: Duration) ->
         info,
         timeout,
         is_streamed: false,
+        level: None,
+        key: None,
     }
 }
 

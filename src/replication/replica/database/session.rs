@@ -15,19 +15,25 @@ use super::routing::run_on_leader;
 use crate::forwarding::messages::{Operation, OperationResult, SettingsReply, SettingsRequest};
 use crate::forwarding::session::{SessionOperation, SessionReply};
 use wallaby_mutants::Bug;
+use wallaby_runtime::auth::SessionLevel;
 use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::health::outcomes::RequestClass;
-use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::active_requests::ActiveRequest;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::session::{
     Session, SessionRequest, StaleSession, TransactionHandle, TransactionOwner, TransactionState,
 };
+use wallaby_runtime::requests::{Level, RequestError};
 use wallaby_sql::{
     Boundary, Description, ErrorCode, Execution, Paging, Progress, Segment, Step, StepAction,
     StepError, StepOutcome, StepResult, Stop,
 };
 use wallaby_store::transaction::cancelled;
 use wallaby_transport::BoxFuture;
+use wallaby_wal::ClusterVersion;
+
+/// A node of an earlier version ignores the idempotency key of a session's request.
+const KEYS_SINCE: ClusterVersion = ClusterVersion(6);
 
 /// The results of a [`SessionRequest`].
 pub struct SessionResponse {
@@ -85,6 +91,9 @@ struct Runner {
     owner: TransactionOwner,
     client: Client,
     timeout: Duration,
+    /// The level of the reads that take no lock.
+    level: Level,
+    key: Option<IdempotencyKey>,
     /// The remaining steps, which a connection shares while it runs them.
     segment: Arc<Segment>,
     transaction: TransactionState,
@@ -105,8 +114,8 @@ struct Runner {
 
 impl Database {
     /// Runs steps in a session. Queries outside a transaction are linearizable, and transactions
-    /// are strictly serializable, except for the readers of a client with a weak
-    /// [`SessionLevel`](wallaby_runtime::auth::SessionLevel).
+    /// are strictly serializable, except for the readers of a request or a client that has asked
+    /// for a weaker level.
     ///
     /// # Errors
     ///
@@ -123,6 +132,8 @@ impl Database {
                 info,
                 timeout,
                 is_streamed,
+                level,
+                key,
             } = request;
             let client = match Client::current() {
                 Some(client) => client,
@@ -137,6 +148,10 @@ impl Database {
                 }
             };
             let access = self.slot.resources.authorizer.access(info.caller.as_ref());
+            let level = level.unwrap_or(match client.session_options().level {
+                SessionLevel::Linearizable => Level::Linearizable,
+                SessionLevel::Weak => Level::Weak,
+            });
             let mut runner = Runner {
                 database: self.clone(),
                 owner: TransactionOwner {
@@ -145,6 +160,8 @@ impl Database {
                 },
                 client,
                 timeout,
+                level,
+                key,
                 segment: Arc::new(Segment {
                     access,
                     result_bytes_max: self.config().result_bytes_max,
@@ -187,6 +204,20 @@ impl Database {
         })
     }
 
+    /// Whether every node of the cluster honours [`SessionRequest::key`].
+    #[must_use]
+    pub fn has_session_keys(&self) -> bool {
+        let replica = self.slot.cell.get();
+        replica.is_some_and(|replica| replica.group.consensus.cluster_version() >= KEYS_SINCE)
+    }
+
+    /// Returns the secret of [`Self::session_secret`], if it exists and this node has it. A node
+    /// that is shutting down still authenticates, so that it can report a step error.
+    #[must_use]
+    pub fn known_session_secret(&self) -> Option<[u8; 32]> {
+        Some(self.slot.cell.get()?.store.settings.get().session_secret?.0)
+    }
+
     /// Returns a secret that all nodes share and keep across restarts, for authenticating encoded
     /// sessions.
     ///
@@ -198,12 +229,8 @@ impl Database {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<[u8; 32], RequestError>> {
         Box::pin(async move {
-            // A node that is shutting down still authenticates, so that it can report a step error.
-            let replica = self.slot.cell.get();
-            if let Some(secret) =
-                replica.and_then(|replica| replica.store.settings.get().session_secret)
-            {
-                return Ok(secret.0);
+            if let Some(secret) = self.known_session_secret() {
+                return Ok(secret);
             }
             let attempt = self.outcomes().begin(RequestClass::Write, timeout);
             let work = Operation::Settings(SettingsRequest::CreateSecret);
@@ -260,7 +287,8 @@ impl Runner {
                 {
                     let message = format!(
                         "not committed: {reason}; if the SQL needs more than {:?}, a retry fails \
-                         too, so use a user or a token with a longer `libsql_timeout`",
+                         too, so raise the request's timeout, or use a user or a token with a \
+                         longer `libsql_timeout`",
                         self.timeout
                     );
                     self.fail(StepError::new(ErrorCode::BUSY, message));

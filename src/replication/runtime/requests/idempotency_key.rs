@@ -41,6 +41,20 @@ impl IdempotencyKey {
         }
     }
 
+    /// The key of the part of a request that starts at the step `number`.
+    #[must_use]
+    pub fn part(self, number: usize) -> Self {
+        let id = xxh3_128(
+            [self.id, number as u128]
+                .map(u128::to_le_bytes)
+                .as_flattened(),
+        );
+        Self {
+            id: id.max(Self::ID_MIN),
+            ..self
+        }
+    }
+
     /// The key of a mount's transaction. It counts as generated, because a mount retries at once.
     pub fn of_mount(mount: MountId, sequence: u64) -> Self {
         let id = xxh3_128([mount.0, sequence].map(u64::to_le_bytes).as_flattened());

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::Credentials;
 use crate::peers::message;
+use crate::requests::Level;
 use crate::requests::active_requests::RequestInfo;
 use crate::requests::idempotency_key::IdempotencyKey;
 use wallaby_sql::{ErrorCode, History, Segment, SessionState, Step};
@@ -151,6 +152,14 @@ impl Session {
         }
     }
 
+    /// Whether the session has only state that any client can set, and so needs no authentication.
+    #[must_use]
+    pub fn is_unwritten(&self) -> bool {
+        let mut fresh = self.state;
+        fresh.reset_change_counts();
+        self.is_autocommit() && fresh == self.state
+    }
+
     /// Encodes the session in a few dozen bytes, plus the history of a concurrent transaction.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
@@ -178,6 +187,10 @@ pub struct SessionRequest {
     pub timeout: Duration,
     /// Whether the result of a large query may be returned in pages.
     pub is_streamed: bool,
+    /// The level of the reads that take no lock. `None` leaves it to the client's credentials.
+    pub level: Option<Level>,
+    /// The client's key, with which a retry repeats no write outside an interactive transaction.
+    pub key: Option<IdempotencyKey>,
 }
 
 /// A request used a session that a later response of the same transaction has replaced. Nothing

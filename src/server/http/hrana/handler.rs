@@ -4,19 +4,20 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode};
 
 use wallaby_replica::SessionResponse;
 use wallaby_runtime::auth::client::Client;
-use wallaby_runtime::auth::{Credentials, Permission, SessionLevel};
+use wallaby_runtime::auth::{Credentials, Permission};
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::session::SessionRequest;
 use wallaby_runtime::requests::{Level, RequestError};
 use wallaby_sql::{
     Boundary, ErrorCode, Execution, SessionState, Step, StepError, StepOutcome, StepResult,
 };
 
-use crate::handlers::active_requests;
 use crate::handlers::statements::offload;
+use crate::handlers::{active_requests, idempotency_key};
 use crate::hrana::api::Api;
 use crate::hrana::baton::{BatonKey, Stream};
 use crate::hrana::cursor::Entries;
@@ -35,13 +36,54 @@ use crate::server::state::Server;
 use crate::telemetry::counters::HttpCounter;
 use crate::telemetry::slow_request::{self, Excerpts};
 
+/// Tells a client that has sent an idempotency key that it may retry on any node.
+const KEYS_HONOURED: HeaderName = HeaderName::from_static("wallaby-idempotent");
+
 /// A request that has been validated.
 struct Prepared {
     plan: Plan,
     stream: Stream,
-    /// The key for the baton of the response, or `None` if the request closes the stream.
+    /// The key for the baton of the response, if it was needed before the request has run.
     key: Option<BatonKey>,
+    closes_stream: bool,
+    idempotency_key: Option<IdempotencyKey>,
     lease: Lease,
+}
+
+/// What the parameters and the credentials of a request ask for.
+#[derive(Clone, Copy)]
+struct Options {
+    timeout: Duration,
+    level: Option<Level>,
+    /// The state of a new stream.
+    first_state: SessionState,
+}
+
+impl Options {
+    fn new(server: &Server, parameters: &Parameters, client: &Client) -> Self {
+        let options = client.session_options();
+        let timeout = match parameters.text("timeout") {
+            Some(_) => parameters.timeout,
+            None => options.timeout.unwrap_or(server.options.libsql_timeout),
+        };
+        // A linearizable read meets any bound on staleness.
+        let is_bounded = parameters.freshness.is_some() || parameters.index_min > 0;
+        let level = match parameters.level() {
+            _ if is_bounded => Level::Linearizable,
+            RequestedLevel::Fixed(level) => level,
+            RequestedLevel::Auto if server.database.monitor().is_non_voter() => Level::None,
+            RequestedLevel::Auto => Level::Weak,
+        };
+        let has_level = parameters
+            .text("level")
+            .is_some_and(|text| !text.is_empty());
+        let first_state = options.foreign_keys.map(SessionState::new);
+        Self {
+            timeout: timeout.min(server.options.timeout_max),
+            level: has_level.then_some(level),
+            first_state: first_state.unwrap_or_default(),
+        }
+    }
 }
 
 pub(crate) async fn handle(
@@ -62,6 +104,10 @@ pub(crate) async fn handle(
 }
 
 /// Runs a request. The error is a response too, which ends the request early.
+#[expect(
+    clippy::too_many_lines,
+    reason = "the steps of one request read best in sequence"
+)]
 async fn run_request(
     server: &Server,
     api: Api,
@@ -72,20 +118,9 @@ async fn run_request(
     let started = Instant::now();
     let context = RequestContext::of(&request);
     let name = active_requests::request_id(request.headers());
-    let options = client.session_options();
-    let timeout = match parameters.text("timeout") {
-        Some(_) => parameters.timeout,
-        None => options.timeout.unwrap_or(server.options.libsql_timeout),
-    };
-    let timeout = timeout.min(server.options.timeout_max);
-    let first_state = options
-        .foreign_keys
-        .map(SessionState::new)
-        .unwrap_or_default();
-    let prepared = prepare(server, api, client, first_state, &context, timeout, request).await?;
-    if options.level == SessionLevel::Weak && asks_for_quorum(parameters) {
-        return Err(error::rejection(StatusCode::BAD_REQUEST, UNMET_LEVEL));
-    }
+    let options = Options::new(server, parameters, client);
+    let timeout = options.timeout;
+    let prepared = prepare(server, api, client, options, &context, request).await?;
     let statements = prepared.plan.statements();
     let steps = prepared.plan.steps;
     let mut stream = prepared.stream;
@@ -111,37 +146,72 @@ async fn run_request(
             steps,
             timeout,
             is_streamed: api == Api::Cursor,
+            level: options.level,
+            key: prepared.idempotency_key,
         };
         let served = run(server, &context, request, (may_write, started)).await?;
         stream.session = served.session;
         results = served.results;
         cursor = served.cursor;
     }
+    let has_key = prepared.idempotency_key.is_some();
+    // A client with a key retries by itself, but gains nothing once its timeout has passed.
+    let may_retry = has_key && was_autocommit && started.elapsed() < timeout / 2;
+    if let Some(error) = retriable_error(&results).filter(|_| may_retry) {
+        return Err(error::step_response(error));
+    }
+    let is_closed = prepared.closes_stream;
     if let Some(watch) = watch {
-        let is_closed = prepared.key.is_none();
         watch.report(client, &results, &mut stream.session.state, is_closed);
     }
-    let continuation = prepared.key.map(|key| Continuation {
-        baton: Some(key.sign(&stream)),
-    });
+    let key = match prepared.key {
+        _ if is_closed => None,
+        None => Some(Box::pin(late_key(server, client, &stream, timeout)).await),
+        key => key,
+    };
+    let baton = key.map(|key| key.sign(&stream));
     let completed = Completed {
         api,
-        continuation: continuation.unwrap_or_default(),
+        continuation: Continuation { baton },
         layout: prepared.plan.layout,
         results,
         cursor,
         was_autocommit,
     };
-    Ok(delivery::response(server, &prepared.lease, completed).await)
+    let mut response = delivery::response(server, &prepared.lease, completed).await;
+    if has_key && server.database.has_session_keys() {
+        let value = HeaderValue::from_static("true");
+        response.headers_mut().insert(KEYS_HONOURED, value);
+    }
+    Ok(response)
 }
 
-/// Whether the request asks for a stronger level than `weak`.
-fn asks_for_quorum(parameters: &Parameters) -> bool {
-    let level = parameters.level();
-    matches!(
-        level,
-        RequestedLevel::Fixed(Level::Linearizable | Level::Strong)
-    )
+/// The key for the baton of a request that has run without one. If the stream needs no signature,
+/// or none is to be had, no node accepts this key, and the next request adopts the stream.
+async fn late_key(
+    server: &Server,
+    client: &Client,
+    stream: &Stream,
+    timeout: Duration,
+) -> BatonKey {
+    let mut secret = [0; 32];
+    if !stream.session.is_unwritten() {
+        secret = server
+            .database
+            .session_secret(timeout)
+            .await
+            .unwrap_or(secret);
+    }
+    baton_key(server, client, &secret)
+}
+
+/// The error of a request of which nothing has run, and that another node may be able to serve.
+fn retriable_error(results: &[StepResult]) -> Option<&StepError> {
+    let has_run = executions(results).next().is_some();
+    match &results.first()?.outcome {
+        StepOutcome::Failed(error) if error.code == ErrorCode::BUSY && !has_run => Some(error),
+        _ => None,
+    }
 }
 
 /// Reads and validates a request without running any of it.
@@ -149,22 +219,26 @@ async fn prepare(
     server: &Server,
     api: Api,
     client: &Client,
-    first_state: SessionState,
+    options: Options,
     context: &RequestContext,
-    timeout: Duration,
     request: Request<Body>,
 ) -> Result<Prepared, Response<Body>> {
     let bytes_max = server.options.body_bytes_max;
+    let name = idempotency_key::from_headers(request.headers());
     let body = body::read(server, request, bytes_max).await;
     let (body, lease) = body.map_err(|error| body_error(&error))?;
+    let name =
+        name.map_err(|cause| error::rejection(StatusCode::BAD_REQUEST, &cause.to_string()))?;
+    let idempotency_key =
+        name.map(|name| IdempotencyKey::new(client.caller(), name.as_bytes(), &[&body]));
     let body_bytes = body.len();
     let (parsed, lease) = offload(body_bytes, move || (Pipeline::parse(api, &body), lease)).await;
     let pipeline = parsed.map_err(|error| error.response())?;
     let closes_stream = pipeline.closes_stream();
     let mut key = None;
     // The key is fetched first, because a response without its baton would lose the stream.
-    if pipeline.baton.is_some() || !closes_stream {
-        match server.database.session_secret(timeout).await {
+    if (pipeline.baton.is_some() || !closes_stream) && !defers_key(server, options, &pipeline) {
+        match server.database.session_secret(options.timeout).await {
             Ok(secret) => key = Some(baton_key(server, client, &secret)),
             Err(cause) => {
                 let response = unavailable(api, pipeline, context, &cause);
@@ -179,7 +253,7 @@ async fn prepare(
     // Every stored text is part of the body, either in a request or in the baton.
     let work_bytes = body_bytes.saturating_mul(1 + pipeline.stored_references());
     let planned = offload(work_bytes, move || {
-        let (plan, stream) = plan(pipeline, key.as_ref(), first_state, bytes_max)?;
+        let (plan, stream) = plan(pipeline, key.as_ref(), options.first_state, bytes_max)?;
         Ok::<_, ProtocolError>((plan, stream, key, lease))
     });
     let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
@@ -192,9 +266,21 @@ async fn prepare(
     Ok(Prepared {
         plan,
         stream,
-        key: key.filter(|_| !closes_stream),
+        key,
+        closes_stream,
+        idempotency_key,
         lease,
     })
+}
+
+/// Whether a request runs before the secret for batons exists. Creating it is a write, and a read
+/// that names its level must also work without a quorum or on a full disk.
+fn defers_key(server: &Server, options: Options, pipeline: &Pipeline) -> bool {
+    let is_unwritten =
+        |baton| Stream::unverified(baton).is_some_and(|stream| stream.session.is_unwritten());
+    options.level.is_some()
+        && server.database.known_session_secret().is_none()
+        && pipeline.baton.as_deref().is_none_or(is_unwritten)
 }
 
 /// Opens or continues the stream of a pipeline, and plans its steps.
@@ -205,9 +291,9 @@ fn plan(
     bytes_max: usize,
 ) -> Result<(Plan, Stream), ProtocolError> {
     let (mut stream, is_adopted) = match &pipeline.baton {
-        Some(baton) => match key.ok_or(ProtocolError::Baton)?.verify(baton) {
-            Ok(stream) => (stream, false),
-            Err(_) => (Stream::adopt(baton)?, true),
+        Some(baton) => match key.and_then(|key| key.verify(baton).ok()) {
+            Some(stream) => (stream, false),
+            None => (Stream::adopt(baton)?, true),
         },
         None => (Stream::new(first_state), false),
     };
@@ -347,8 +433,6 @@ fn unavailable(
     respond::json(StatusCode::OK, output.text)
 }
 
-const UNMET_LEVEL: &str = "these credentials choose weak reads, which `level` cannot override; use \
-    a user or a token whose `libsql_level` is linearizable";
 /// Bounds the response of [`unavailable`], which repeats its error for every request.
 const UNAVAILABLE_REQUESTS_MAX: usize = 1024;
 

@@ -88,20 +88,18 @@ fn only_reads_of_weak_users_skip_the_quorum() {
 }
 
 #[test]
-fn stronger_level_than_that_of_the_credentials_is_rejected() {
+fn level_of_a_request_overrides_that_of_the_credentials() {
     let file = UsersFile::new(&users("weak"));
-    let cluster = start(1, &["-auth", file.text()]);
+    let cluster = start(2, &["-auth", file.text()]);
     let body = json!({"requests": [{"type": "execute", "stmt": {"sql": "SELECT 1"}}]}).to_string();
-    let client = wal_tests::databases::client();
-    for (level, status) in [("weak", 200), ("linearizable", 400), ("strong", 400)] {
+    let (client, nodes) = (wal_tests::databases::client(), cluster.addresses());
+    for (level, expected) in [("none", false), ("linearizable", true), ("strong", true)] {
         let path = format!("/v2/pipeline?level={level}");
-        let response = client.post(
-            cluster.address(0),
-            &path,
-            "application/json",
-            body.as_bytes(),
-        );
-        assert_eq!(response.unwrap().status, status, "{level}");
+        let read = || {
+            let response = client.post(&nodes[0], &path, "application/json", body.as_bytes());
+            assert_eq!(response.unwrap().status, 200, "{level}");
+        };
+        assert_eq!(asks_quorum(&nodes, read), expected, "{level}");
     }
 }
 

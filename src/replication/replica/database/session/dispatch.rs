@@ -13,12 +13,13 @@ use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{Continuation, SessionOperation, SessionReply};
 use crate::instance::Replica;
 use crate::reads::ReadIndexKey;
+use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::cancel_token;
-use wallaby_runtime::auth::{Permission, SessionLevel};
 use wallaby_runtime::health::outcomes::{Attempt, RequestClass, first_fault};
 use wallaby_runtime::requests::active_requests;
+use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::session::{TransactionHandle, TransactionId, TransactionState};
-use wallaby_runtime::requests::{RequestError, SqlRequest, SqlResponse};
+use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
 use wallaby_sql::{
     ErrorCode, Execution, Locking, Plan, Program, Progress, RequestKind, Segment, StepError,
     StepOutcome, StepResult, Stop,
@@ -55,10 +56,7 @@ impl Runner {
         let work = pin!(async {
             match (held, plan) {
                 (Some(handle), _) => Box::pin(self.resume(handle, deadline)).await,
-                (None, Plan::Read) => {
-                    self.read(self.client.session_options().level, deadline)
-                        .await
-                }
+                (None, Plan::Read) => self.read(self.level, deadline).await,
                 (None, Plan::Batch) => self.write().await,
                 (None, Plan::Interactive) => Box::pin(self.begin(deadline)).await,
                 (None, Plan::Vacuum) => Box::pin(self.vacuum()).await,
@@ -148,13 +146,19 @@ impl Runner {
         }
     }
 
-    /// Runs steps on a reader of this node, once it has caught up with the leader.
-    pub(super) async fn read(&self, level: SessionLevel, deadline: Instant) -> Dispatched {
+    /// Runs steps on a reader of this node, once it is as current as `level` requires.
+    pub(super) async fn read(&self, level: Level, deadline: Instant) -> Dispatched {
         let purpose = match level {
-            SessionLevel::Linearizable => ReadPurpose::Query,
-            SessionLevel::Weak => ReadPurpose::WeakQuery,
+            Level::Linearizable | Level::Strong => Some(ReadPurpose::Query),
+            Level::Weak => Some(ReadPurpose::WeakQuery),
+            Level::None => None,
         };
-        self.catch_up(purpose, deadline).await?;
+        if let Some(purpose) = purpose {
+            self.catch_up(purpose, deadline).await?;
+        } else {
+            let replica = self.database.slot.replica()?;
+            replica.reads.check_locally_readable(deadline).await?;
+        }
         let mut slot = None;
         loop {
             let replica = &self.database.slot.replica()?;
@@ -183,8 +187,17 @@ impl Runner {
 
     /// Runs steps in a batch on the leader.
     async fn write(&self) -> Dispatched {
-        let served = self.run_as_write(self.program()).await?;
-        let batch = served.raft_index.filter(|_| active_requests::is_traced());
+        // The same key would get the same reply again, which has made no progress.
+        if self.key.is_some() && self.stop == Stop::Interrupted {
+            let reason = "an attempt with this idempotency key was cancelled";
+            return Err(RequestError::NotCommitted(reason.to_owned()));
+        }
+        // A retry gets the cached progress of each segment, and so divides the steps alike.
+        let key = self.key.map(|key| key.part(self.segment.statuses.len()));
+        let served = self.run_as_write(self.program(), key).await?;
+        let batch = served
+            .raft_index
+            .filter(|_| key.is_none() && active_requests::is_traced());
         let mut reply = served.reply;
         // Clients see a specific code for a batch only if their own steps have failed it.
         if let Some(error) = &mut reply.error
@@ -198,8 +211,13 @@ impl Runner {
         Ok((SessionReply::new(reply, batch), None))
     }
 
-    async fn run_as_write(&self, program: Program) -> Result<SqlResponse, RequestError> {
+    async fn run_as_write(
+        &self,
+        program: Program,
+        key: Option<IdempotencyKey>,
+    ) -> Result<SqlResponse, RequestError> {
         let request = SqlRequest {
+            key,
             caller: self.owner.caller.clone(),
             ..SqlRequest::new(program, self.timeout)
         };
@@ -332,7 +350,13 @@ impl Runner {
             .first()
             .map(|step| step.statement.clone());
         let program = Program::new(RequestKind::Execute, first);
-        let outcome = match self.run_as_write(program).await?.reply.errors().next() {
+        let outcome = match self
+            .run_as_write(program, None)
+            .await?
+            .reply
+            .errors()
+            .next()
+        {
             Some(error) => StepOutcome::Failed(error.message.clone().into()),
             None => StepOutcome::Executed(Execution::default()),
         };

@@ -26,13 +26,12 @@ use crate::forwarding::messages::ReadPurpose;
 use crate::forwarding::request_key::RequestKey;
 use crate::forwarding::session::{ReplayRequest, SessionOperation, SessionReply};
 use crate::instance::Replica;
-use wallaby_runtime::auth::SessionLevel;
 use wallaby_runtime::peers::message;
-use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::active_requests;
 use wallaby_runtime::requests::session::{
     TransactionHandle, TransactionId, TransactionState, UnlockedTransaction,
 };
+use wallaby_runtime::requests::{Level, RequestError};
 use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_sql::{
     Boundary, CommitTag, ErrorCode, Execution, Fallback, History, Locking, Plan, Progress,
@@ -135,7 +134,7 @@ impl Runner {
         let deadline = Instant::now() + self.timeout;
         let dispatched = if is_read {
             Arc::make_mut(&mut self.segment).replay = Some(Arc::clone(&replay));
-            let work = pin!(self.read(SessionLevel::Linearizable, deadline));
+            let work = pin!(self.read(Level::Linearizable, deadline));
             self.supervise(Plan::Read, false, work).await
         } else {
             open.has_written = true;
