@@ -5,6 +5,8 @@
 
 use std::ffi::{OsStr, OsString};
 
+use wallaby_api::remedy::quote;
+
 /// A syntax error in the command line. The process exits with status 2.
 #[derive(Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum ArgumentError {
@@ -13,8 +15,9 @@ pub(crate) enum ArgumentError {
     AfterDataDirectory(String),
     /// Without the separator, the flags of a mount's command would be taken for the mount's own.
     #[error(
-        "unexpected argument {0}; write NAME={0} for another database, or `wallaby mount PATH -- \
-         {0} ...` for a command"
+        "unexpected argument {0}; write NAME={word} for another database, or `wallaby mount PATH \
+         -- {word} ...` for a command",
+        word = quote(.0)
     )]
     CommandWithoutSeparator(String),
     /// An unset shell variable must not turn a standby into a mount that always writes.

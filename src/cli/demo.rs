@@ -20,6 +20,7 @@ use mount::Mount;
 use nodes::Cluster;
 use requests::RequestError;
 use screen::Screen;
+use wallaby_api::remedy::quote_path;
 
 use crate::cli::flags::DemoFlags;
 
@@ -277,13 +278,13 @@ fn suggestions(address: &str, mount: Option<&Mount>) -> String {
     let mut lines = vec![
         "Try it yourself, on any of the three nodes:".to_owned(),
         format!("http://{address}/console/ in a browser"),
-        format!("{} shell --host {address}", program.display()),
-        format!("{} top --host {address}", program.display()),
+        format!("{} shell --host {address}", quote_path(&program)),
+        format!("{} top --host {address}", quote_path(&program)),
         format!("curl -sG 'http://{address}/db/query?pretty' \\"),
         "    --data-urlencode 'q=SELECT Name FROM Artist LIMIT 3'".to_owned(),
     ];
     let insert = "INSERT INTO event(note) VALUES('hello')";
-    lines.extend(mount.map(|mount| format!("sqlite3 {} \"{insert}\"", mount.file().display())));
+    lines.extend(mount.map(|mount| format!("sqlite3 {} \"{insert}\"", quote_path(&mount.file()))));
     lines.join("\n    ")
 }
 

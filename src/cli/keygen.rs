@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use wallaby_api::remedy::quote_path;
 use wallaby_client::output;
 use wallaby_transport::{ClusterKey, TransportError};
 
@@ -26,10 +27,11 @@ pub(crate) fn run(file: &Path) -> Result<(), KeygenError> {
     }
     ClusterKey::generate()?.write_new(file)?;
     let text = format!(
-        "Wrote {0}. Copy it to every node and start each with --cluster-key {0}. Keep it secret: \
+        "Wrote {}. Copy it to every node and start each with --cluster-key {}. Keep it secret: \
          anyone who has it can join the cluster and read and change all data. For --archive-key, \
          use `wallaby archive keygen`.",
-        file.display()
+        file.display(),
+        quote_path(file)
     );
     output::report(text, &json!({ "file": file.display().to_string() }));
     Ok(())

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use wallaby_client::output::printable;
 use wallaby_http::Report;
 use wallaby_replica::Database;
 use wallaby_runtime::health::checks::{Check, Problem};
@@ -65,7 +66,7 @@ impl Write for Stderr {
         if !queue.is_started || IS_OUTPUT_THREAD.get() {
             drop(queue);
             // A failure to log cannot be reported.
-            drop(io::stderr().write_all(line));
+            drop(write_out(line));
         } else if queue.text.len() >= QUEUE_BYTES_MAX {
             queue.count_dropped(1);
         } else {
@@ -82,6 +83,11 @@ impl Write for Stderr {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn write_out(lines: &[u8]) -> io::Result<()> {
+    let lines = String::from_utf8_lossy(lines);
+    io::stderr().write_all(printable(&lines, &io::stderr()).as_bytes())
 }
 
 impl Queue {
@@ -107,7 +113,7 @@ fn run() {
         let text = std::mem::take(&mut queue.text);
         let goal = queue.queued;
         drop(queue);
-        let is_written = io::stderr().write_all(&text).is_ok();
+        let is_written = write_out(&text).is_ok();
         let lines = if is_written {
             std::mem::take(&mut lock().unreported)
         } else {

@@ -6,6 +6,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use wallaby_api::remedy::{quote, quote_path};
 use wallaby_client::import::is_sqlite;
 use wallaby_replica::has_other_files;
 
@@ -16,21 +17,24 @@ use crate::cli::arguments::{closest, has_name};
 pub(crate) enum UsageHint {
     #[error(
         "{path} is {}, not a data directory. Start a node with `wallaby serve data`, and load the \
-         file into it with `wallaby import {path}`.",
+         file into it with `wallaby import {quoted}`.",
         if *is_database { "a SQLite database" } else { "a file" },
-        path = file.display()
+        path = file.display(),
+        quoted = quote_path(file)
     )]
     NotADirectory { file: PathBuf, is_database: bool },
     #[error("unknown command {word:?}; did you mean `wallaby {nearest}`?")]
     MisspeltCommand { word: String, nearest: String },
     #[error(
         "unknown command {0:?}; see `wallaby --help`. If you meant a new data directory, run \
-         `wallaby serve {0}`"
+         `wallaby serve {word}`",
+        word = quote(.0)
     )]
     UnknownCommand(String),
     #[error(
         "unknown command {0:?}, and the directory of this name has other files than a node's; to \
-         start a node in it anyway, run `wallaby serve {0}`"
+         start a node in it anyway, run `wallaby serve {word}`",
+        word = quote(.0)
     )]
     ForeignDirectory(String),
     #[error("flags follow the command; start with `wallaby {0}`")]

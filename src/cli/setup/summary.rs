@@ -1,6 +1,7 @@
 //! Tells the operator what a run has written, and what to do next.
 
 use serde_json::json;
+use wallaby_api::remedy::{quote, quote_path};
 use wallaby_client::output;
 
 use super::SetupFlags;
@@ -28,13 +29,16 @@ pub(super) fn print(
         let id = host.id();
         format!(
             "If {id} is a member, remove it from the cluster. Then delete its folder.\n  \
-             wallaby members remove {id} --config {admin}"
+             wallaby members remove {} --config {}",
+            quote(&id),
+            quote(&admin)
         )
     }));
     if folders.iter().any(|folder| folder.is_new) {
         sections.push(format!(
             "New nodes join the cluster by themselves. If it does not exist yet, create it:\n  \
-             wallaby init --config {admin}"
+             wallaby init --config {}",
+            quote(&admin)
         ));
     }
     let host = &record.hosts[0];
@@ -87,7 +91,7 @@ fn describe_folders(folders: &[Folder]) -> impl Iterator<Item = String> {
         let path = folder.path.display();
         if folder.is_new {
             let config = folder.path.join(CONFIG);
-            new += &format!("\n  wallaby serve --config {} data", config.display());
+            new += &format!("\n  wallaby serve --config {} data", quote_path(&config));
         } else if !folder.changes.is_empty() {
             changed += &format!("\n  {path}: {}", written(folder).join(", "));
         }

@@ -10,6 +10,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use wallaby_api::remedy::quote;
 use wallaby_archive::{
     ArchiveKey, Depth, Folder, Mark, Store, Tag, TagKind, Timeline, TimelineId, TimelineTree,
     Window,
@@ -100,8 +101,9 @@ pub fn run(flags: &ArchiveFlags) -> Result<(), ClientError> {
             let subject = subject("the key file")?;
             ArchiveKey::generate(Path::new(subject))?;
             let text = format!(
-                "Wrote {subject}. Start every node with --archive-key {subject}, and keep a copy \
-                 outside the cluster: the archive cannot be restored without it."
+                "Wrote {subject}. Start every node with --archive-key {}, and keep a copy \
+                 outside the cluster: the archive cannot be restored without it.",
+                quote(subject)
             );
             report(text, &json!({ "file": subject }));
         }

@@ -3,8 +3,9 @@
 //! Results go to stdout. Notes, warnings and errors go to stderr, so that they do not mix with the
 //! data. Write errors, such as a pipe that `head` has closed, are ignored.
 
+use std::borrow::Cow;
 use std::fmt::Display;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, IsTerminal, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
@@ -33,9 +34,23 @@ pub fn select(text: impl Display, json: &Value) -> String {
     }
 }
 
+/// Escapes the control characters of `text` if `stream` is a terminal. Messages quote names and
+/// values from the database.
+pub fn printable<'a>(text: &'a str, stream: &impl IsTerminal) -> Cow<'a, str> {
+    if stream.is_terminal() {
+        escape(text)
+    } else {
+        text.into()
+    }
+}
+
 /// Prints a result in the selected format.
 pub fn report(text: impl Display, json: &Value) {
-    let _ = writeln!(io::stdout().lock(), "{}", select(text, json));
+    let _ = writeln!(
+        io::stdout().lock(),
+        "{}",
+        printable(&select(text, json), &io::stdout())
+    );
 }
 
 /// Prints a line of a result, unless the output is JSON.
@@ -54,12 +69,11 @@ pub fn print_json(json: &Value) {
 
 /// Prints a message on stderr in the selected format.
 pub fn diagnose(text: impl Display, json: &Value) {
-    let mut message = select(text, json);
-    // Errors quote names and values from the database.
-    if io::stderr().is_terminal() {
-        message = escape(&message).into_owned();
-    }
-    let _ = writeln!(io::stderr().lock(), "{message}");
+    let _ = writeln!(
+        io::stderr().lock(),
+        "{}",
+        printable(&select(text, json), &io::stderr())
+    );
 }
 
 /// Prints a note on stderr.

@@ -4,6 +4,7 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 
 use crate::error::{ClientError, UsageError};
+use crate::escape::escape;
 
 /// Reads a password without echo from the controlling terminal, so stdin can still be a pipe.
 ///
@@ -41,7 +42,7 @@ pub(crate) fn confirm(is_confirmed: bool, warning: &str) -> Result<(), ClientErr
     }
     // Write errors are ignored: only an explicit "yes" confirms.
     let mut out = io::stderr();
-    let _ = write!(out, "{warning} Type yes to continue: ");
+    let _ = write!(out, "{} Type yes to continue: ", escape(warning));
     let _ = out.flush();
     let mut reply = String::new();
     let read = io::stdin().lock().read_line(&mut reply);

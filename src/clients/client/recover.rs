@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use ureq::http::{Method, StatusCode};
 use wallaby_api::recover::{Confirmed, CopyPlan, DatabasePlan, Fate, Plan, RecoverRequest};
+use wallaby_api::remedy::{quote, quote_list};
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -111,9 +112,13 @@ impl RecoverFlags {
         if plan.unexplained.is_empty() {
             return Ok(plan);
         }
-        let mut command = format!("`wallaby recover --lost {}", plan.silent.join(","));
-        command.extend(self.from.iter().map(|from| format!(" --from {from}")));
-        command.extend(self.name.iter().map(|name| format!(" {name}")));
+        let mut command = format!("`wallaby recover --lost {}", quote_list(&plan.silent));
+        command.extend(
+            self.from
+                .iter()
+                .map(|from| format!(" --from {}", quote(from))),
+        );
+        command.extend(self.name.iter().map(|name| format!(" {}", quote(name))));
         command.push('`');
         Err(ClientError::NotNamedAsLost {
             command: remedy::with_connection(&command, &self.cluster),

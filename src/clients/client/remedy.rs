@@ -1,5 +1,9 @@
 //! Completes the commands in a remedy, so that they reach the cluster whose status has printed it.
 
+use std::path::Path;
+
+use wallaby_api::remedy::{self, quote, quote_list, quote_path};
+
 use crate::address::split_database;
 use crate::cluster_flags::ClusterFlags;
 
@@ -12,7 +16,7 @@ pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
     let connection = connection(flags, &words);
     // The environment or a file of flags may name a database that the remedy does not mean.
     let has_preset = flags.database.is_some();
-    let parts = remedy.split('`').map(|part| {
+    let parts = remedy::split(remedy).into_iter().map(|part| {
         let command = part
             .strip_prefix("wallaby ")
             .and_then(|rest| rest.split(' ').next());
@@ -21,7 +25,7 @@ pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
                 format!("{part} --database ''{connection}")
             }
             Some(command) if COMMANDS.contains(&command) => format!("{part}{connection}"),
-            _ => part.to_owned(),
+            _ => part,
         }
     });
     Vec::from_iter(parts).join("`")
@@ -46,32 +50,20 @@ fn connection(flags: &ClusterFlags, words: &[String]) -> String {
     let values = [
         (
             "config",
-            flags.config.as_ref().map(|it| it.display().to_string()),
+            flags.config.as_ref().map(Path::new).map(quote_path),
         ),
-        ("host", Some(nodes.join(","))),
-        ("user", user.map(str::to_owned)),
-        (
-            "ca-cert",
-            flags.ca_cert.as_ref().map(|it| it.display().to_string()),
-        ),
+        ("host", Some(quote_list(nodes))),
+        ("user", user.map(quote)),
+        ("ca-cert", flags.ca_cert.as_deref().map(quote_path)),
     ];
     let mut text = String::new();
     for (name, value) in values {
         let is_needed = is_given(name) || (name == "host" && names_database);
         if let Some(value) = value.filter(|_| is_needed) {
-            text.extend([" --", name, " ", &quoted(value)]);
+            text.extend([" --", name, " ", &value]);
         }
     }
     text
-}
-
-/// Quotes a value for a shell, if it needs that.
-fn quoted(value: String) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.,:/".contains(&byte);
-    if value.bytes().all(is_plain) {
-        return value;
-    }
-    format!("'{}'", value.replace('\'', r"'\''"))
 }
 
 #[cfg(test)]
@@ -94,6 +86,19 @@ mod tests {
         assert_eq!(
             repeated(["-to=a", "--user"]),
             " --host http://a:1,https://b --user admin"
+        );
+    }
+
+    #[test]
+    fn backtick_in_a_name_does_not_end_the_command() {
+        let flags = ClusterFlags {
+            database: Some("acme".to_owned()),
+            ..ClusterFlags::default()
+        };
+        let command = format!("wallaby verify {}", quote("a`b"));
+        assert_eq!(
+            with_connection(&format!("It's lost: `{command}`."), &flags),
+            format!("It's lost: `{command} --database ''`.")
         );
     }
 

@@ -1,6 +1,6 @@
 //! `wallaby top`: shows the statements that have cost the most, on all nodes together.
 
-use std::io;
+use std::io::{self, Write as _};
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::ClientError;
 use crate::escape::escape;
-use crate::output::{is_json, print_line, report, warn};
+use crate::output::{is_json, report, warn};
 use crate::table::table;
 
 /// The flags of `wallaby top`.
@@ -76,13 +76,10 @@ pub fn run(flags: &TopFlags) -> Result<(), ClientError> {
         lines.push(String::new());
         lines.extend(render(&statistics, flags.all, width.0.into()));
         lines.truncate(usize::from(height.0).saturating_sub(1));
-        print_line(format_args!("{CLEAR_SCREEN}{}", escape(&lines.join("\n"))));
+        redraw(CLEAR_SCREEN, &lines.join("\n"));
         std::thread::sleep(REFRESH_INTERVAL);
         // This stays on the screen for as long as a node hangs.
-        print_line(format_args!(
-            "{CLEAR_FIRST_LINE}Waiting for {}",
-            cluster.node()
-        ));
+        redraw(CLEAR_FIRST_LINE, &format!("Waiting for {}", cluster.node()));
         match fetch(&cluster, &path) {
             Ok(next) => (statistics, json) = next,
             Err(error) => failure = Some(format!("Not up to date: {error}")),
@@ -181,6 +178,11 @@ fn duration(ms: f64) -> String {
 }
 
 const STATEMENT_WIDTH_MIN: usize = 50;
+/// Prints `text` after an escape sequence, which is the only one to reach the terminal.
+fn redraw(sequence: &str, text: &str) {
+    let _ = writeln!(io::stdout(), "{sequence}{}", escape(text));
+}
+
 const CLEAR_FIRST_LINE: &str = "\x1b[H\x1b[K";
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use wallaby_api::remedy::quote_path;
+
 use crate::config::{BoxError, DEFAULT_DATABASE};
 
 /// Why a mount could not start, or has stopped.
@@ -30,7 +32,10 @@ pub enum MountError {
     )]
     Mount(PathBuf, io::Error),
     /// The mount point belongs to a process that has ended.
-    #[error("{0} is a stale mount point; run `fusermount3 -uz {0}` or, as root, `umount -lf {0}`")]
+    #[error(
+        "{0} is a stale mount point; run `fusermount3 -uz {path}` or, as root, `umount -lf {path}`",
+        path = quote_path(.0)
+    )]
     Stale(PathBuf),
     /// Another mount uses the mount point.
     #[error("{0} is already mounted; stop that mount, or choose another path")]
@@ -61,7 +66,8 @@ pub enum MountError {
         "both {file} and the cluster's database {database:?} have data, so nothing was changed. To \
          use the cluster's, move the file away, with any -wal beside it. To keep both, run \
          `wallaby database create NAME` and mount with --database NAME. To overwrite the \
-         cluster's, first run `wallaby import --replace --database {database} {file}`"
+         cluster's, first run `wallaby import --replace --database {database} {path}`",
+        path = quote_path(file)
     )]
     BothHaveData {
         /// The local file.

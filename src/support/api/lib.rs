@@ -17,6 +17,7 @@
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`recover`] | `POST /recover`, and its request |
+//! | [`remedy`] | The commands that errors and health checks suggest |
 //! | [`scrub`] | `POST /scrub` |
 //! | [`statistics`] | `GET /statistics` and `DELETE /statistics` |
 
@@ -27,5 +28,6 @@ pub mod init;
 pub mod members;
 pub mod mounts;
 pub mod recover;
+pub mod remedy;
 pub mod scrub;
 pub mod statistics;

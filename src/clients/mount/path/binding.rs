@@ -19,6 +19,7 @@ use crate::leader::search::{Found, Nodes, clusters_of};
 use crate::path::local_file::{Content, LocalFile};
 use crate::path::mount_point::Layout;
 use crate::path::record::{RECORD, Record, SHM, STAGED, TABLES};
+use wallaby_api::remedy::{quote_list, quote_path};
 use wallaby_mount_protocol::HEARTBEAT_INTERVAL;
 
 /// The application that an adoption or `--rebind` starts. It is not random, because several hosts
@@ -244,9 +245,9 @@ pub(crate) fn rebind_command(config: &MountConfig) -> String {
 fn rebind_command_at(hosts: &str, config: &MountConfig) -> String {
     let quoted = |path: &PathBuf| {
         let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-        format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
+        quote_path(&path)
     };
-    let mut words = vec![format!("--host {hosts}")];
+    let mut words = vec![format!("--host {}", quote_list(hosts.split(',')))];
     let ca_file = config.cluster.ca_file.as_ref();
     words.extend(ca_file.map(|file| format!("--ca-cert {}", quoted(file))));
     if config.may_be_directory {

@@ -1,5 +1,6 @@
 //! The checks that a node evaluates on behalf of members that cannot report the problem themselves.
 
+use wallaby_api::remedy::quote;
 use wallaby_consensus::members::progress::PeerHealth;
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::status::{MemberStatus, Progress};
@@ -92,7 +93,7 @@ pub(super) fn unreachable(
     let contact = since_contact.map(|time| format!(" (last contact {} s ago)", time.as_secs()));
     // Removing a member needs a quorum.
     let remedy = if has_quorum {
-        format!("run: wallaby members remove {name}")
+        format!("run: wallaby members remove {}", quote(name))
     } else {
         format!("and not merely cut off, run {recover}.")
     };

@@ -11,6 +11,7 @@ use crate::catalog::{CATALOG_NAME, DEFAULT_NAME};
 use crate::peers::evidence::RECENT;
 use crate::peers::nodes::NodeList;
 use crate::record::{DatabaseRecord, DatabaseState};
+use wallaby_api::remedy::quote;
 use wallaby_mutants::Bug;
 use wallaby_runtime::health::checks::{Check, Effect, Problem, recover_command};
 use wallaby_runtime::health::promises::{Capacity, Judgement, Promise, Verdict};
@@ -372,7 +373,7 @@ impl<'a> Judge<'a> {
         let problem = if size < wanted && name == DEFAULT_NAME {
             let intended = self.intent.size;
             let departed = self.intent.departed.iter().take(intended - size);
-            let commands = departed.map(|name| format!("wallaby members remove {name}"));
+            let commands = departed.map(|name| format!("wallaby members remove {}", quote(name)));
             let commands = commands.collect::<Vec<_>>().join("; ");
             let remedy = if commands.is_empty() {
                 "Wait for the change of the members to finish.".to_owned()
