@@ -39,6 +39,17 @@ pub struct NodeResponse<T> {
     pub content: T,
 }
 
+/// Whether a request is sent again after its response was lost.
+#[derive(Clone, Copy)]
+pub(crate) enum Retry {
+    /// Yes: it cannot take effect twice.
+    Harmless,
+    /// No, because a node may ignore its idempotency key.
+    OnlyUnsent,
+    /// Yes, with an idempotency key.
+    WithKey,
+}
+
 impl Cluster {
     /// Creates a client. Does not connect yet.
     ///
@@ -250,15 +261,7 @@ impl Cluster {
     /// Those of [`Self::json`], and [`ClientError::OutcomeUnknown`]. A failed statement is reported
     /// in the returned JSON instead.
     pub fn request(&self, query: &str, statements: &Value) -> Result<Value, ClientError> {
-        self.post_statements(&format!("/db/request?{query}"), statements)
-    }
-
-    /// Like [`Self::request`], for any endpoint that runs statements.
-    pub(crate) fn post_statements(
-        &self,
-        path: &str,
-        statements: &Value,
-    ) -> Result<Value, ClientError> {
+        let path = &format!("/db/request?{query}");
         let body = statements.to_string();
         let has_vacuum = body.to_ascii_lowercase().contains("vacuum");
         let mut request =
@@ -279,6 +282,32 @@ impl Cluster {
             .idempotent()
             .needing_leader();
         parse_json(self.send(&request, request::read_text)?).map(|response| response.content)
+    }
+
+    /// Posts a pipeline of libSQL's protocol with the query string `query`. Returns the response,
+    /// and whether it says that all nodes honour idempotency keys.
+    ///
+    /// # Errors
+    /// Those of [`Self::request`].
+    pub(crate) fn post_pipeline(
+        &self,
+        query: &str,
+        body: &Value,
+        retry: Retry,
+    ) -> Result<(String, bool), ClientError> {
+        let path = format!("/v3/pipeline?{query}");
+        let content = Content::Json(body.to_string().into());
+        let request = Request::new(Method::POST, &path, content)?.needing_leader();
+        let request = match retry {
+            Retry::Harmless => request.idempotent(),
+            Retry::OnlyUnsent => request.with_unreliable_key(),
+            Retry::WithKey => request.with_idempotency_key(),
+        };
+        let read = |response: Response<Body>| {
+            let has_keys = response.headers().contains_key("wallaby-idempotent");
+            Ok((request::read_text(response)?, has_keys))
+        };
+        Ok(self.send(&request, read)?.content)
     }
 
     /// Uploads a file, with an idempotency key.

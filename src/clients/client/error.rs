@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ureq::http::StatusCode;
+use wallaby_api::remedy::quote;
 
 /// The reason a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -283,11 +284,16 @@ pub enum UsageError {
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
         "{0} is a backup file, but the other arguments apply to an archive; to restore the \
-         cluster's archive to this file, use --output {0}"
+         cluster's archive to this file, use --output {word}",
+        word = quote(.0)
     )]
     ArchiveOnly(String),
     /// A directory was given instead of a backup file or an archive URL.
-    #[error("{path} is a directory; if it is an archive, use file://{path}", path = .0.display())]
+    #[error(
+        "{} is a directory; if it is an archive, use {}",
+        .0.display(),
+        quote(&format!("file://{}", .0.display()))
+    )]
     SourceIsDirectory(PathBuf),
     /// A load takes a database or SQL, and needs no table name.
     #[error("{} is a CSV file; load it in `wallaby shell`, with .import FILE TABLE", .0.display())]
@@ -298,7 +304,8 @@ pub enum UsageError {
     /// The shell was given a database file, as `sqlite3` would be.
     #[error(
         "{0} is a SQLite file, but the shell connects to a node; load the file with `wallaby \
-         import {0}`"
+         import {word}`",
+        word = quote(.0)
     )]
     FileAsStatement(String),
     /// The file to load is empty.
@@ -416,9 +423,23 @@ pub enum ShellError {
         /// The number of rows that earlier batches committed, or that the open transaction got.
         imported: usize,
     },
+    /// A row of a dump has no parent.
+    #[error(
+        "FOREIGN KEY constraint failed: a row of {table:?} has no parent in {parent:?}; to load it \
+         anyway, run PRAGMA foreign_keys=OFF before BEGIN"
+    )]
+    DumpViolation {
+        /// The table of the row.
+        table: String,
+        /// The table that it refers to.
+        parent: String,
+    },
     /// `.import` must create the table, and the file has no header line.
     #[error("{} is empty; cannot create a table without column names", .0.display())]
     EmptyCsv(PathBuf),
+    /// `.import` cannot split fields at this separator.
+    #[error(".import needs a separator of one ASCII character, not {0:?}; set it with .separator")]
+    ImportSeparator(String),
     /// The arguments of `.import` are malformed.
     #[error("usage: .import [-skip N] FILE TABLE")]
     ImportUsage,
@@ -444,6 +465,9 @@ pub enum ShellError {
     /// `commit` or `rollback` outside a transaction. The message is SQLite's.
     #[error("cannot {0} - no transaction is active")]
     NoTransaction(&'static str),
+    /// A script has other bytes than UTF-8 in this line.
+    #[error("line {0} is not UTF-8; convert the file, for example with iconv")]
+    NotUtf8(usize),
     /// The user pressed Ctrl-C while a result was being shown.
     #[error("output cancelled by Ctrl-C; the statement had already run")]
     OutputCancelled,
@@ -475,12 +499,6 @@ pub enum ShellError {
     /// A temporary object would be discarded as soon as its statement ends.
     #[error("temporary objects last only until the end of a transaction; run BEGIN first")]
     TemporaryOutsideTransaction,
-    /// A transaction asks for the rowid of an INSERT that ran before it.
-    #[error(
-        "last_insert_rowid() does not see an INSERT from before BEGIN; move that INSERT into the \
-         transaction"
-    )]
-    RowidBeforeInsert,
     /// A ROLLBACK would silently undo the setting.
     #[error("PRAGMA secure_delete applies to the whole database; run it before BEGIN")]
     SecureDeleteInTransaction,

@@ -66,6 +66,15 @@ impl Request {
         }
     }
 
+    /// Adds an idempotency key that some node may ignore, so the request does not become safe to
+    /// send again. A node that knows the key responds with 503 if another one should be tried.
+    pub(crate) fn with_unreliable_key(self) -> Self {
+        Self {
+            has_idempotency_key: true,
+            ..self
+        }
+    }
+
     /// Declares that the request is safe to send again, whatever its method.
     pub(crate) fn idempotent(self) -> Self {
         Self {

@@ -5,18 +5,19 @@
 //! |---|---|
 //! | `statement`, `script` | splitting input into statements and commands |
 //! | `session` | the connection and the settings |
-//! | `transaction`, `hrana` | explicit transactions |
+//! | `transaction`, `hrana`, `dump` | the stream and its transactions |
 //! | `value`, `format`, `grid`, `mode` | formatting results |
 //! | `screen`, `plan`, `pager` | results at a terminal |
 //! | `commands`, `schema`, `csv_import` | dot commands |
 //! | `input`, `repl`, `completion` | reading input |
 //!
-//! A statement outside a transaction goes to `/db/request`, which has read consistency levels and
-//! idempotency keys. A transaction runs over libSQL's protocol.
+//! All statements run on one stream of libSQL's protocol, whatever their source. The stream has the
+//! session's pragmas and change counters, as an SQLite connection does.
 
 mod commands;
 mod completion;
 mod csv_import;
+mod dump;
 mod error_location;
 mod format;
 mod grid;
@@ -68,14 +69,16 @@ pub struct ShellFlags {
     /// Column separator (default: depends on the mode).
     #[arg(long, value_name = "TEXT")]
     pub separator: Option<String>,
-    /// Stop at the first error.
-    #[arg(long)]
+    /// Stop at the first error; --bail=false continues.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        default_value = "true", action = clap::ArgAction::Set, value_parser = switch,
+        value_name = "BOOL")]
     pub bail: bool,
     /// Accept strings in double quotes. A mistyped column then becomes a string.
     #[arg(long)]
     pub double_quoted_strings: bool,
     /// Read consistency level: none, weak, linearizable, strong or auto.
-    #[arg(long, value_name = "LEVEL", default_value = "weak")]
+    #[arg(long, value_name = "LEVEL", default_value = session::DEFAULT_LEVEL)]
     pub level: String,
     /// Statement timeout; inside a transaction, the timeout for the write lock and the commit.
     /// The server's --http-max-timeout limits it.
@@ -115,7 +118,6 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
             ..Format::new(flags.mode.mode.unwrap_or(default_mode))
         },
     );
-    session.is_piped = flags.statements.is_empty() && !is_stdin_terminal;
     session.bail = flags.bail;
     session.has_strict_quotes = !flags.double_quoted_strings;
     session.level.clone_from(&flags.level);
@@ -139,7 +141,7 @@ pub fn run(flags: &ShellFlags) -> Result<(), ClientError> {
         texts.try_for_each(|text| input::lines(&mut session, text.as_bytes()))
     };
     let end = session.end();
-    session.finish_item(end, None);
+    session.finish_item(end, None, true);
     read.map_err(ClientError::file(Path::new("stdin")))?;
     match session.failures {
         0 => Ok(()),
@@ -157,9 +159,6 @@ fn greeting(cluster: &Cluster) -> String {
                 ..
             },
         ) => format!("Cannot run queries: {error}"),
-        _ => format!(
-            "Connected to {}. This session checks foreign keys. Enter .help for usage.",
-            cluster.node()
-        ),
+        _ => format!("Connected to {}. Enter .help for usage.", cluster.node()),
     }
 }

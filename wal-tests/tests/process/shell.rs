@@ -1,6 +1,7 @@
 //! `wallaby shell` with piped input, compared with the `sqlite3` shell.
 
 mod screen;
+mod session;
 mod terminal;
 mod transactions;
 
@@ -46,7 +47,7 @@ const STATEMENTS: &str = "
 CREATE TABLE t(id INTEGER PRIMARY KEY, name TEXT, price REAL, data BLOB, \"odd name\");
 CREATE INDEX tn ON t(name);  -- a comment; with a semicolon
 INSERT INTO t VALUES(1, 'one', 1.5, x'414243', NULL), (2, '', -2, NULL, 'x,y'),
-  (9007199254740993, 'it''s \"two\"; really', 3, x'610041', 0.25);
+  (9007199254740993, 'it''s \"two\"; really', 3, x'6141', 0.25);
 CREATE TABLE log(x);
 CREATE TRIGGER g AFTER INSERT ON log BEGIN UPDATE t SET name = 'new' WHERE id = 2; SELECT 1; END;
 BEGIN; INSERT INTO log VALUES(1);
@@ -116,7 +117,12 @@ fn error(output: &Output) -> String {
 fn errors_are_reported_and_transactions_roll_back() {
     let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let shell = |words: &[&str]| run(&[&["shell", "-host", cluster.address(0)], words].concat());
-    let mistaken = shell(&["CREATE TABLE t(a UNIQUE)", "SELECT 1 FRM t", "SELECT 2"]);
+    let mistaken = shell(&[
+        "-bail=false",
+        "CREATE TABLE t(a UNIQUE)",
+        "SELECT 1 FRM t",
+        "SELECT 2",
+    ]);
     assert_eq!(mistaken.stdout, b"2\n");
     assert!(
         error(&mistaken).contains("  SELECT 1 FRM t\n"),
@@ -197,7 +203,7 @@ fn user_needs_only_the_permission_for_the_statement() {
     assert_eq!(printed(binary(), &reader, script), ["7", "t", "8", "9"]);
     let output = run(&[&reader[..], &["DELETE FROM t"]].concat());
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(error.contains("lacks the `execute` permission"), "{error}");
+    assert!(error.contains("needs the `execute` permission"), "{error}");
     assert!(!output.status.success());
 }
 
@@ -231,7 +237,14 @@ fn open_switches_databases_and_exit_ends_the_input() {
     let expected = ["default", "acme (current)", "t", "0"];
     assert_eq!(printed(binary(), &flags, script), expected);
     for failing in [".open missing", ".open a.db", "BEGIN;\n.open acme"] {
-        let output = run(&["shell", "-host", host, failing, ".print continued"]);
+        let output = run(&[
+            "shell",
+            "-bail=false",
+            "-host",
+            host,
+            failing,
+            ".print continued",
+        ]);
         assert!(!output.status.success(), "{failing}");
         assert!(output.stdout.is_empty(), "{failing}");
     }

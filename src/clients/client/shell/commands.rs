@@ -168,7 +168,10 @@ fn import(session: &mut Session, words: &[&str]) -> Result<(), ClientError> {
         return Err(ShellError::ImportUsage.into());
     };
     let separator = match (&session.format.separator, session.format.mode) {
-        (Some(separator), _) => separator.bytes().next().unwrap_or(b','),
+        (Some(separator), _) => match separator.as_bytes() {
+            [byte] => *byte,
+            _ => return Err(ShellError::ImportSeparator(separator.clone()).into()),
+        },
         (None, Mode::Tabs) => b'\t',
         _ => b',',
     };
@@ -278,7 +281,7 @@ pub(super) const COMMANDS: [Command; 30] = [
         let (summary, json) = backup::save(&session.cluster, "/db/backup", file, false)?;
         session.output.write(&(crate::output::select(summary, &json) + "\n"))
     }),
-    command(".bail", "on|off", "Stop a script at the first error", |session, words| {
+    command(".bail", "on|off", "Stop at the first error (default: on)", |session, words| {
         is_on(words).map(|is_on| session.bail = is_on)
     }),
     command(".changes", "on|off", "Show the number of changed rows", |session, words| {

@@ -10,10 +10,10 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
 
 use csv::{ByteRecord, ReaderBuilder, StringRecord};
-use serde_json::{Value, json};
 
+use super::hrana::Statement;
 use super::session::Session;
-use super::syntax::{identifier, literal};
+use super::syntax::identifier;
 use super::transaction::State;
 use crate::error::{ClientError, CsvError, ShellError};
 use crate::output::note;
@@ -69,7 +69,7 @@ impl Import<'_> {
     pub(super) fn run(&self, session: &mut Session) -> Result<(), ClientError> {
         let mut file = File::open(self.file).map_err(ClientError::file(self.file))?;
         let metadata = file.metadata().map_err(ClientError::file(self.file))?;
-        let width = columns(session, self.table)?;
+        let width = Some(session.count_columns(self.table)?).filter(|count| *count > 0);
         if metadata.is_file() {
             for row in self.rows(&file, width) {
                 row.map_err(|(line, error)| self.error(line, error, 0))?;
@@ -184,9 +184,9 @@ impl Import<'_> {
         let table = identifier(self.table);
         let columns = columns.join(", ");
         session.is_schema_stale = true;
-        session
-            .query(&format!("CREATE TABLE {table}({columns})"))
-            .map(drop)
+        let create = format!("CREATE TABLE {table}({columns})");
+        let reply = session.write(vec![create.as_str().into()])?;
+        reply.into_results().map(drop)
     }
 
     /// Sends a batch as one statement, so that the reply is small enough for the nodes to cache. If
@@ -204,42 +204,35 @@ impl Import<'_> {
         }
         let table = identifier(self.table);
         let row = format!("({})", vec!["?"; width].join(","));
-        let insert = |rows: &[Row]| -> Value {
-            let placeholders = vec![row.as_str(); rows.len()].join(",");
-            let text = json!(format!("INSERT INTO {table} VALUES{placeholders}"));
-            let values = rows.iter().flat_map(|row| &row.fields).map(Value::from);
-            std::iter::once(text).chain(values).collect()
+        let insert = |rows: usize| {
+            let placeholders = vec![row.as_str(); rows].join(",");
+            format!("INSERT INTO {table} VALUES{placeholders}")
         };
         let is_autocommit = session.state() == State::Autocommit;
-        let mut send = |statements| session.request("transaction", statements);
-        if is_autocommit && errors(&send(vec![insert(batch)])?).next().is_none() {
-            return Ok(());
+        if is_autocommit {
+            let reply = session.write(vec![bind(&insert(batch.len()), batch)])?;
+            // A second attempt could insert the rows twice.
+            if reply.error.is_none() || reply.is_outcome_unknown() {
+                return reply.into_results().map(drop);
+            }
         }
-        let response = send(batch.chunks(1).map(insert).collect())?;
-        let Some((number, message)) = errors(&response).next() else {
+        let sql = insert(1);
+        let reply = session.write(batch.chunks(1).map(|row| bind(&sql, row)).collect())?;
+        let Some(error) = reply.error else {
             return Ok(());
         };
-        let error = CsvError::Rejected(message.to_owned());
+        // A deferred foreign key fails only at the end of the batch.
+        let number = reply.results.len().min(batch.len() - 1);
         let imported = if is_autocommit { sent } else { sent + number };
+        let error = CsvError::Rejected(error.message);
         Err(self.error(batch[number].line, error, imported))
     }
 }
 
-/// Returns the number of columns of a table, unless the table does not exist.
-fn columns(session: &mut Session, table: &str) -> Result<Option<usize>, ClientError> {
-    let count = format!("SELECT count(*) FROM pragma_table_info({})", literal(table));
-    let rows = session.query(&count)?;
-    let count = rows.first().and_then(|row| row[0].as_u64()).unwrap_or(0);
-    Ok(usize::try_from(count).ok().filter(|count| *count > 0))
-}
-
-/// The errors in a response, each with the index of its statement.
-fn errors(response: &Value) -> impl Iterator<Item = (usize, &str)> {
-    let results = response["results"].as_array().into_iter().flatten();
-    let errors = results
-        .enumerate()
-        .filter_map(|(at, result)| Some((at, result["error"].as_str()?)));
-    errors.chain(response["error"].as_str().map(|message| (0, message)))
+/// Binds all fields of `rows` to `sql`, as texts.
+fn bind<'a>(sql: &'a str, rows: &'a [Row]) -> Statement<'a> {
+    let arguments = rows.iter().flat_map(|row| &row.fields).collect();
+    Statement { sql, arguments }
 }
 
 /// SQLite's limit is 32766.

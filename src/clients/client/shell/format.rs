@@ -1,5 +1,6 @@
 //! Formats query results in the selected output mode.
 
+use std::collections::HashSet;
 use std::fmt::Write as _;
 
 use serde_json::Value;
@@ -7,7 +8,7 @@ use serde_json::Value;
 use super::grid;
 use super::mode::Mode;
 use super::syntax::identifier;
-use super::value::Cell;
+use super::value::{Cell, Rows};
 
 /// The output settings.
 #[derive(Clone, Debug)]
@@ -22,35 +23,6 @@ pub(super) struct Format {
     pub(super) separator: Option<String>,
     /// The table name in `insert` mode.
     pub(super) table: String,
-}
-
-/// The result set of one statement.
-pub(super) struct Rows<'a> {
-    pub(super) headers: Vec<&'a str>,
-    pub(super) cells: Vec<Vec<Cell<'a>>>,
-}
-
-impl<'a> Rows<'a> {
-    pub(super) fn new(result: &'a Value) -> Self {
-        let texts = |name: &str| -> Vec<&'a str> {
-            let texts = result[name].as_array().into_iter().flatten();
-            texts
-                .map(|text| text.as_str().unwrap_or_default())
-                .collect()
-        };
-        let types = texts("types");
-        let row = |row: &'a Value| {
-            let values = row.as_array().into_iter().flatten().zip(&types);
-            values
-                .map(|(value, type_name)| Cell::new(value, type_name))
-                .collect()
-        };
-        let rows = result["values"].as_array().into_iter().flatten();
-        Self {
-            headers: texts("columns"),
-            cells: rows.map(row).collect(),
-        }
-    }
 }
 
 impl Format {
@@ -75,27 +47,26 @@ impl Format {
     }
 
     /// Formats a result that has rows, as `sqlite3` does.
-    pub(super) fn text(&self, result: &Value) -> String {
-        let rows = Rows::new(result);
+    pub(super) fn text(&self, rows: &Rows) -> String {
         match self.mode {
             Mode::Box | Mode::Column | Mode::Markdown | Mode::Table => {
-                let plain = |cell: &Cell<'_>| cell.plain(self.null()).into_owned();
+                let plain = |cell: &Cell| cell.plain(self.null()).into_owned();
                 let cells = rows.cells.iter().map(|row| row.iter().map(plain).collect());
                 grid::draw(self, &rows.headers, cells, None)
             }
-            Mode::Csv | Mode::List | Mode::Quote | Mode::Tabs => self.lines(&rows),
-            Mode::Insert => self.inserts(&rows),
-            Mode::Json => objects(&rows),
-            Mode::Line => self.pairs(&rows),
+            Mode::Csv | Mode::List | Mode::Quote | Mode::Tabs => self.lines(rows),
+            Mode::Insert => self.inserts(rows),
+            Mode::Json => objects(rows),
+            Mode::Line => self.pairs(rows),
         }
     }
 
     /// One line per row, with separators between the values.
-    fn lines(&self, rows: &Rows<'_>) -> String {
+    fn lines(&self, rows: &Rows) -> String {
         let headers: Vec<_> = rows
             .headers
             .iter()
-            .map(|header| Cell::Text(header))
+            .map(|header| Cell::Text(header.clone()))
             .collect();
         let head = (self.show_headers == Some(true)).then_some(&headers);
         let mut out = String::new();
@@ -104,6 +75,7 @@ impl Format {
                 out.push_str(if position > 0 { self.separator() } else { "" });
                 match (self.mode, cell) {
                     (Mode::Csv, Cell::Null) => out.push_str(self.null()),
+                    (Mode::Csv, Cell::Real(_)) => self.quote(&mut out, &cell.literal()),
                     (Mode::Csv, _) => self.quote(&mut out, &cell.plain("")),
                     (Mode::Quote, _) => out.push_str(&cell.literal()),
                     _ => out.push_str(&cell.plain(self.null())),
@@ -128,7 +100,7 @@ impl Format {
     }
 
     /// One INSERT statement per row.
-    fn inserts(&self, rows: &Rows<'_>) -> String {
+    fn inserts(&self, rows: &Rows) -> String {
         let mut head = format!("INSERT INTO {}", identifier(&self.table));
         if self.show_headers == Some(true) {
             let headers: Vec<_> = rows
@@ -138,7 +110,7 @@ impl Format {
                 .collect();
             head = format!("{head}({})", headers.join(","));
         }
-        let row = |row: &Vec<Cell<'_>>| {
+        let row = |row: &Vec<Cell>| {
             let literals: Vec<_> = row.iter().map(Cell::literal).collect();
             format!("{head} VALUES({});\n", literals.join(","))
         };
@@ -146,7 +118,7 @@ impl Format {
     }
 
     /// One `name = value` line per column, with a blank line between rows.
-    fn pairs(&self, rows: &Rows<'_>) -> String {
+    fn pairs(&self, rows: &Rows) -> String {
         const WIDTH_MIN: usize = 5;
         let widths = rows.headers.iter().map(|header| header.chars().count());
         let width = widths.fold(WIDTH_MIN, usize::max);
@@ -162,14 +134,23 @@ impl Format {
     }
 }
 
-/// A JSON array with one object per line.
-fn objects(rows: &Rows<'_>) -> String {
-    let headers = rows
-        .headers
-        .iter()
-        .map(|header| Value::from(*header).to_string());
-    let headers: Vec<String> = headers.collect();
-    let object = |row: &Vec<Cell<'_>>| {
+/// A JSON array with one object per line. A repeated column name gets a suffix, because a JSON
+/// parser would keep only one of the values.
+fn objects(rows: &Rows) -> String {
+    let mut taken: HashSet<String> = rows.headers.iter().cloned().collect();
+    let mut seen = HashSet::new();
+    let mut headers = Vec::new();
+    for header in &rows.headers {
+        let mut name = header.clone();
+        if !seen.insert(header) {
+            let mut numbered = (2_usize..).map(|number| format!("{header}_{number}"));
+            name = numbered
+                .find(|name| taken.insert(name.clone()))
+                .unwrap_or(name);
+        }
+        headers.push(Value::from(name).to_string());
+    }
+    let object = |row: &Vec<Cell>| {
         let pairs = headers.iter().zip(row);
         let pairs: Vec<_> = pairs
             .map(|(header, cell)| format!("{header}:{}", cell.json()))
@@ -182,14 +163,20 @@ fn objects(rows: &Rows<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn modes_match_sqlite3() {
-        let result = json!({ "columns": ["a", "b c"], "types": ["integer", "text"],
-            "values": [[1, "x y"], [22, null], [3, ""]] });
+        let text = |text: &str| Cell::Text(text.to_owned());
+        let result = Rows {
+            headers: vec!["a".to_owned(), "b c".to_owned()],
+            cells: vec![
+                vec![Cell::Integer(1), text("x y")],
+                vec![Cell::Integer(22), Cell::Null],
+                vec![Cell::Integer(3), text("")],
+            ],
+            ..Rows::default()
+        };
         for (mode, expected) in [
             (Mode::List, "1|x y\n22|-\n3|\n"),
             (Mode::Tabs, "1\tx y\n22\t-\n3\t\n"),

@@ -1,36 +1,131 @@
-//! A client for libSQL's protocol, Hrana 3, which keeps a transaction open between requests.
-//!
-//! Statements and responses have the format of `/db/request`, so that the rest of the shell handles
-//! both APIs alike.
+//! A client for libSQL's protocol, Hrana 3. Its stream is the equivalent of an SQLite connection:
+//! it has its own pragmas, change counters and transaction.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
+use super::value::Rows;
+use crate::cluster::{Cluster, Retry};
 use crate::error::ClientError;
 
 /// A connection to the database, which any node can continue. The default is a new one.
-#[derive(Default)]
+///
+/// Outside a transaction, a stream has no state on the cluster, so a copy stays usable.
+#[derive(Clone, Default)]
 pub(super) struct Stream {
-    baton: Value,
+    baton: Option<String>,
+    /// Whether all nodes honour idempotency keys, which those of release 0.6 do not.
+    has_keys: bool,
+}
+
+/// An SQL text, and the texts that are bound to its parameters.
+pub(super) struct Statement<'a> {
+    pub(super) sql: &'a str,
+    pub(super) arguments: Vec<&'a str>,
+}
+
+impl<'a> From<&'a str> for Statement<'a> {
+    fn from(sql: &'a str) -> Self {
+        let arguments = Vec::new();
+        Self { sql, arguments }
+    }
+}
+
+/// What the statements of a request may do, which decides how it is retried.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Scope {
+    /// They commit nothing, and no transaction is open.
+    Read,
+    /// Each commits on its own.
+    Write,
+    /// They begin and commit a transaction, which an error rolls back.
+    Atomic,
+    /// They continue the open transaction.
+    Transaction,
 }
 
 /// The response to [`Stream::run`].
 pub(super) struct Reply {
-    /// `results`, which end at the first error, and `time`.
-    pub(super) content: Value,
-    /// Whether a statement failed.
-    pub(super) has_failed: bool,
-    /// Whether the cluster cannot tell if the failed statement committed.
-    pub(super) is_outcome_unknown: bool,
+    /// The results of the statements before the first error.
+    pub(super) results: Vec<Rows>,
+    pub(super) error: Option<StepError>,
     /// Whether the stream has a transaction, which the cluster may have aborted.
     pub(super) is_in_transaction: bool,
 }
 
+/// Why a statement failed.
+#[derive(Deserialize)]
+pub(super) struct StepError {
+    pub(super) message: String,
+    code: Option<String>,
+}
+
+impl Reply {
+    /// Whether the cluster cannot tell if the failed statement committed.
+    pub(super) fn is_outcome_unknown(&self) -> bool {
+        let code = self.error.as_ref().and_then(|error| error.code.as_deref());
+        code == Some("OUTCOME_UNKNOWN")
+    }
+
+    /// The results of all statements.
+    ///
+    /// # Errors
+    /// One of them failed.
+    pub(super) fn into_results(self) -> Result<Vec<Rows>, ClientError> {
+        match self.error {
+            Some(error) => Err(ClientError::Sql(error.message)),
+            None => Ok(self.results),
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct Pipeline {
+    baton: Option<String>,
+    results: (Outcome<BatchResponse>, Outcome<Autocommit>),
+}
+
+#[derive(Deserialize)]
+struct Outcome<T> {
+    response: Option<T>,
+    error: Option<StepError>,
+}
+
+#[derive(Deserialize)]
+struct BatchResponse {
+    result: Batch,
+}
+
+#[derive(Deserialize)]
+struct Batch {
+    step_results: Vec<Option<Rows>>,
+    step_errors: Vec<Option<StepError>>,
+}
+
+#[derive(Deserialize)]
+struct Autocommit {
+    is_autocommit: bool,
+}
+
 impl Stream {
-    /// Runs statements until one fails. Each is an SQL text, or an array of an SQL text and its
-    /// parameters, which are strings or null.
+    /// Opens the stream, unless it is open. Foreign keys start on whatever the user's libSQL
+    /// settings are.
+    ///
+    /// # Errors
+    /// No node has run the request.
+    pub(super) fn open(&mut self, cluster: &Cluster) -> Result<(), ClientError> {
+        if self.baton.is_some() {
+            return Ok(());
+        }
+        let mut opened = Self::default();
+        let pragma = ["PRAGMA foreign_keys=ON".into()];
+        let reply = opened.run(cluster, "level=none", &pragma, Scope::Read)?;
+        reply.into_results()?;
+        *self = opened;
+        Ok(())
+    }
+
+    /// Runs statements until one fails. `parameters` is the query string.
     ///
     /// # Errors
     /// The request failed as a whole.
@@ -38,112 +133,83 @@ impl Stream {
         &mut self,
         cluster: &Cluster,
         parameters: &str,
-        statements: &[Value],
+        statements: &[Statement<'_>],
+        scope: Scope,
     ) -> Result<Reply, ClientError> {
-        let steps: Vec<Value> = statements.iter().enumerate().map(step).collect();
-        let requests = json!([
-            { "type": "batch", "batch": { "steps": steps } },
-            { "type": "get_autocommit" },
-        ]);
-        let responses = self.send(cluster, parameters, &requests)?;
-        if let Some(message) = responses[0]["error"]["message"].as_str() {
-            return Err(ClientError::Sql(message.to_owned()));
+        let mut steps: Vec<Value> = statements.iter().enumerate().map(step).collect();
+        if scope == Scope::Atomic {
+            let is_open = json!({ "type": "not", "cond": { "type": "is_autocommit" } });
+            steps.push(json!({ "condition": is_open, "stmt": { "sql": "ROLLBACK" } }));
         }
-        let batch = &responses[0]["response"]["result"];
-        let executed = elements(&batch["step_results"]).take_while(|result| !result.is_null());
-        let milliseconds = |result: &Value| result["query_duration_ms"].as_f64();
-        let milliseconds: f64 = executed.clone().filter_map(milliseconds).sum();
-        let mut results: Vec<Value> = executed.map(result).collect();
-        let error = elements(&batch["step_errors"]).find(|error| !error.is_null());
-        if error.is_none() && results.len() != statements.len() {
-            return Err(ClientError::UnexpectedResponse(cluster.node()));
+        let mut batch = json!({ "type": "batch", "batch": {} });
+        batch["batch"]["steps"] = steps.into();
+        let (text, has_keys) = match self.send(cluster, parameters, batch, scope) {
+            Err(ClientError::OutcomeUnknown { url, source }) if scope == Scope::Read => {
+                return Err(ClientError::Unreachable(vec![(url, source)]));
+            }
+            sent => sent?,
+        };
+        let unexpected = || ClientError::UnexpectedResponse(cluster.node());
+        let pipeline: Pipeline = serde_json::from_str(&text).map_err(|_| unexpected())?;
+        self.baton = Some(pipeline.baton.ok_or_else(unexpected)?);
+        if scope != Scope::Transaction {
+            self.has_keys = has_keys;
         }
-        results.extend(error.map(|error| json!({ "error": error["message"] })));
-        let mut content = json!({ "time": milliseconds / 1000.0 });
-        content["results"] = Value::Array(results);
-        Ok(Reply {
-            content,
-            has_failed: error.is_some(),
-            is_outcome_unknown: error.is_some_and(|error| error["code"] == "OUTCOME_UNKNOWN"),
-            is_in_transaction: responses[1]["response"]["is_autocommit"] != true,
-        })
+        let (batch, autocommit) = pipeline.results;
+        if let Some(error) = batch.error {
+            return Err(ClientError::Sql(error.message));
+        }
+        let batch = batch.response.ok_or_else(unexpected)?.result;
+        let results = batch.step_results.into_iter().map_while(|rows| rows);
+        let reply = Reply {
+            results: results.collect(),
+            error: batch.step_errors.into_iter().flatten().next(),
+            is_in_transaction: autocommit.response.is_none_or(|state| !state.is_autocommit),
+        };
+        if reply.error.is_none() && reply.results.len() != statements.len() {
+            return Err(unexpected());
+        }
+        Ok(reply)
     }
 
     /// Closes the stream, which rolls back its transaction.
-    pub(super) fn close(mut self, cluster: &Cluster) {
-        if !self.baton.is_null() {
-            // If this fails, the cluster rolls the transaction back when it exceeds a time limit.
-            let _ = self.send(cluster, CLOSE_TIMEOUT, &json!([{ "type": "close" }]));
-        }
+    pub(super) fn close(self, cluster: &Cluster) {
+        let body = json!({ "baton": self.baton, "requests": [{ "type": "close" }] });
+        // If this fails, the cluster rolls the transaction back when it exceeds a time limit.
+        let _ = cluster.post_pipeline(CLOSE_TIMEOUT, &body, Retry::Harmless);
     }
 
-    /// Sends a pipeline, and returns its results.
     fn send(
-        &mut self,
+        &self,
         cluster: &Cluster,
         parameters: &str,
-        requests: &Value,
-    ) -> Result<Value, ClientError> {
-        let path = format!("/v3/pipeline?{parameters}");
-        let body = json!({ "baton": self.baton, "requests": requests });
-        // No request takes effect twice: the cluster repeats its response to a COMMIT, and rejects
-        // any other request that reuses the baton of a transaction.
-        let mut response = cluster.post_idempotent(&path, &body)?;
-        let Some(results) = response.get_mut("results").map(Value::take) else {
-            return Err(ClientError::UnexpectedResponse(cluster.node()));
+        batch: Value,
+        scope: Scope,
+    ) -> Result<(String, bool), ClientError> {
+        let mut body = json!({ "baton": self.baton });
+        body["requests"] = vec![batch, json!({ "type": "get_autocommit" })].into();
+        let retry = match scope {
+            // The cluster repeats its response to a COMMIT, and rejects any other request that
+            // reuses the baton of a transaction.
+            Scope::Transaction => Retry::Harmless,
+            Scope::Write | Scope::Atomic if !self.has_keys => Retry::OnlyUnsent,
+            Scope::Read | Scope::Write | Scope::Atomic => Retry::WithKey,
         };
-        self.baton = response["baton"].take();
-        Ok(results)
+        cluster.post_pipeline(parameters, &body, retry)
     }
 }
 
 /// Encodes the statement at `index` as a step that runs only if the previous one succeeded.
-fn step((index, statement): (usize, &Value)) -> Value {
-    let argument = |value: &Value| match value {
-        Value::Null => json!({ "type": "null" }),
-        text => json!({ "type": "text", "value": text }),
-    };
-    let arguments: Vec<Value> = elements(statement).skip(1).map(argument).collect();
-    let sql = statement.get(0).unwrap_or(statement);
-    let condition = index
-        .checked_sub(1)
-        .map(|step| json!({ "type": "ok", "step": step }));
-    json!({ "condition": condition, "stmt": { "sql": sql, "args": arguments } })
-}
-
-fn result(result: &Value) -> Value {
-    let columns: Vec<&Value> = elements(&result["cols"])
-        .map(|column| &column["name"])
-        .collect();
-    let row = |row| elements(row).map(value).collect::<Value>();
-    let mut converted = json!({
-        // Each value keeps its storage class, so the types are not needed.
-        "types": vec![""; columns.len()],
-        "columns": columns,
-        "rows_affected": result["affected_row_count"],
-    });
-    converted["values"] = elements(&result["rows"]).map(row).collect();
-    converted
-}
-
-fn value(value: &Value) -> Value {
-    let content = &value["value"];
-    match value["type"].as_str() {
-        Some("integer") => json!(content.as_str().and_then(|text| text.parse::<i64>().ok())),
-        // Only the text of a number can hold infinity.
-        Some("float") => content
-            .as_f64()
-            .map_or_else(|| content.clone(), Value::from),
-        Some("blob") => {
-            let encoded = value["base64"].as_str().unwrap_or_default();
-            json!(STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok())
-        }
-        _ => content.clone(),
+fn step((index, statement): (usize, &Statement<'_>)) -> Value {
+    let mut step = json!({ "stmt": { "sql": statement.sql } });
+    if !statement.arguments.is_empty() {
+        let argument = |text| json!({ "type": "text", "value": text });
+        step["stmt"]["args"] = statement.arguments.iter().map(argument).collect();
     }
-}
-
-fn elements(array: &Value) -> std::slice::Iter<'_, Value> {
-    array.as_array().map_or(&[][..], Vec::as_slice).iter()
+    if let Some(previous) = index.checked_sub(1) {
+        step["condition"] = json!({ "type": "ok", "step": previous });
+    }
+    step
 }
 
 /// How long closing a stream waits for a leader.

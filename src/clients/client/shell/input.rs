@@ -1,7 +1,7 @@
 //! Runs statements and dot commands from files, pipes and arguments.
 
 use std::fs::File;
-use std::io::{BufRead as _, BufReader, Read};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use super::commands;
@@ -31,24 +31,41 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
 ///
 /// # Errors
 /// The input cannot be read.
-pub(super) fn lines(session: &mut Session, input: impl Read) -> std::io::Result<()> {
+pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
     let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
     let mut script = Script::default();
     let mut items = Vec::new();
-    while let Some(line) = input.by_ref().lines().next() {
-        if let Ok(line) = &line {
-            script.push(line);
+    let mut line = String::new();
+    for number in 1.. {
+        line.clear();
+        let read = input.read_line(&mut line);
+        if matches!(read, Ok(1..)) {
+            // A CR stays, because it may be part of a string. Elsewhere it is whitespace.
+            let text = line.strip_suffix('\n').unwrap_or(&line);
+            script.push(
+                text.strip_prefix('\u{feff}')
+                    .filter(|_| number == 1)
+                    .unwrap_or(text),
+            );
             items.extend(std::iter::from_fn(|| script.next()));
         }
         // Collect the lines that have arrived, but never wait for more: the program that writes
         // them may be waiting for a result.
-        if line.is_err() || !input.buffer().contains(&b'\n') {
+        if read.is_err() || !input.buffer().contains(&b'\n') {
             run_all(session, &std::mem::take(&mut items));
             if session.should_exit || session.is_aborted {
                 return Ok(());
             }
         }
-        line?;
+        match read {
+            Ok(0) => break,
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                let error = ShellError::NotUtf8(number);
+                return Err(io::Error::new(ErrorKind::InvalidData, error));
+            }
+            Err(error) => return Err(error),
+        }
     }
     run_all(session, script.rest().as_slice());
     Ok(())
@@ -58,7 +75,8 @@ pub(super) fn lines(session: &mut Session, input: impl Read) -> std::io::Result<
 pub(super) fn run_pending(session: &mut Session, script: &mut Script) {
     let items: Vec<Item> = std::iter::from_fn(|| script.next()).collect();
     run_all(session, &items);
-    if session.should_exit || session.is_aborted {
+    // The rest of a partial statement may be on its way, and must not run as one of its own.
+    if session.should_exit || (session.is_aborted && !session.has_typeahead()) {
         script.clear();
     }
 }
@@ -76,7 +94,7 @@ fn run_all(session: &mut Session, mut items: &[Item]) {
         });
         let batch: Vec<_> = batch.collect();
         let finished = if batch.is_empty() {
-            run(session, first);
+            run(session, first, items.len() == 1);
             1
         } else {
             session.run_batch(&batch)
@@ -85,12 +103,12 @@ fn run_all(session: &mut Session, mut items: &[Item]) {
     }
 }
 
-fn run(session: &mut Session, item: &Item) {
+fn run(session: &mut Session, item: &Item, is_last: bool) {
     let (result, line) = match item {
         Item::Command(line) => (commands::run(session, line), None),
         Item::Statement(text, line) => (session.run(text), Some(*line)),
     };
-    session.finish_item(result, line);
+    session.finish_item(result, line, is_last);
 }
 
 /// The maximum nesting of `.read`, as in `sqlite3`.

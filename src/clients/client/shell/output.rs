@@ -1,7 +1,7 @@
 //! The destination of results: stdout, a pager, or the file of `.output` or `.once`.
 
 use std::fmt::{self, Display};
-use std::io::{self, BufWriter, IsTerminal as _, Write};
+use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -94,19 +94,28 @@ impl Output {
     /// Writes `text`. On stdout, Ctrl-C is checked before each line.
     ///
     /// # Errors
-    /// [`ShellError::OutputCancelled`], or the file cannot be written.
+    /// [`ShellError::OutputCancelled`], or the output cannot be written.
     pub(super) fn write(&mut self, text: &dyn Display) -> Result<(), ClientError> {
         if let Some(file) = &mut self.file {
             return file.append(text.to_string().as_bytes());
         }
         let mut out = BufWriter::new(io::stdout().lock());
         let mut result = Ok(());
+        let mut written = Ok(());
         self.each_line(text, |line| {
             result = self.check_cancelled();
-            // A write fails if the reader has closed the pipe.
-            result.is_ok() && out.write_all(line.as_bytes()).is_ok()
+            if result.is_ok() {
+                written = out.write_all(line.as_bytes());
+            }
+            result.is_ok() && written.is_ok()
         });
-        result
+        match written.and_then(|()| out.flush()) {
+            // A reader such as `head` may close the pipe, but a full disk truncates an export.
+            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+                Err(ClientError::file(Path::new("stdout"))(error))
+            }
+            _ => result,
+        }
     }
 
     /// Like [`Self::write`], through the pager if `text` is higher than the terminal.

@@ -3,34 +3,32 @@
 use std::collections::HashMap;
 use std::fmt::{self, Display, Formatter};
 
-use serde_json::Value;
-
 use super::screen::{visible, wrap};
+use super::value::Cell;
 
 /// A query plan.
 pub(super) struct Plan<'a> {
     /// Rows of `id`, `parent`, `notused` and `detail`. SQLite lists them depth first.
-    pub(super) steps: &'a [Value],
+    pub(super) steps: &'a [Vec<Cell>],
     pub(super) width: usize,
 }
 
-impl Display for Plan<'_> {
+impl<'a> Display for Plan<'a> {
     fn fmt(&self, out: &mut Formatter<'_>) -> fmt::Result {
-        let last_child: HashMap<_, _> =
-            self.steps.iter().map(|step| (&step[1], &step[0])).collect();
-        let mut indents: HashMap<&Value, String> = HashMap::new();
+        let ids = |step: &'a Vec<Cell>| (step[1].plain(""), step[0].plain(""));
+        let last_child: HashMap<_, _> = self.steps.iter().map(ids).collect();
+        let mut indents = HashMap::new();
         out.write_str("QUERY PLAN\n")?;
         for step in self.steps {
-            let id = &step[0];
-            let parent = &step[1];
-            let indent = indents.get(parent).map_or("", String::as_str);
-            let [branch, below] = if last_child[parent] == id {
+            let (parent, id) = ids(step);
+            let indent = indents.get(&parent).map_or("", String::as_str);
+            let [branch, below] = if last_child[&parent] == id {
                 ["`--", "   "]
             } else {
                 ["|--", "|  "]
             }
             .map(|lines| format!("{indent}{lines}"));
-            let detail = visible(step[3].as_str().unwrap_or_default());
+            let detail = visible(step[3].as_text().unwrap_or_default());
             wrap(out, &detail, self.width, [&branch, &below])?;
             indents.insert(id, below);
         }

@@ -46,8 +46,10 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
     let mut script = Script::default();
     let mut typed = String::new();
     let mut is_exit_pending = false;
+    let mut is_skipping = false;
     while !session.should_exit {
-        if std::mem::take(&mut session.is_schema_stale)
+        if !is_skipping
+            && std::mem::take(&mut session.is_schema_stale)
             && let Some(completion) = editor.helper_mut()
         {
             completion.names = schema::names(session);
@@ -66,9 +68,8 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
                 }
                 typed.push_str(if typed.is_empty() { "" } else { "\n" });
                 typed.push_str(&line);
-                session.reset_abort();
                 script.push(&line);
-                input::run_pending(session, &mut script);
+                is_skipping = run_or_skip(session, &mut script, is_skipping);
                 if script.has_partial_statement() {
                     continue;
                 }
@@ -86,6 +87,7 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
                 script.clear();
                 typed.clear();
                 is_exit_pending = true;
+                is_skipping = false;
                 session.hint("To exit, press Ctrl-C again or Ctrl-D, or enter .quit");
             }
             Err(ReadlineError::Interrupted | ReadlineError::Eof) => break,
@@ -93,6 +95,22 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
         }
     }
     Ok(())
+}
+
+/// Runs the complete items of `script`, or discards them if the shell `is_skipping`. Returns
+/// whether the next line is skipped: an error stops all input that was sent before it was shown.
+fn run_or_skip(session: &mut Session, script: &mut Script, is_skipping: bool) -> bool {
+    if is_skipping {
+        while script.next().is_some() {}
+        return script.has_partial_statement() || session.has_typeahead();
+    }
+    session.reset_abort();
+    input::run_pending(session, script);
+    let skips = session.is_aborted && session.has_typeahead();
+    if skips {
+        session.hint("The lines that were entered before this error are skipped.");
+    }
+    skips
 }
 
 fn prompt(session: &Session, script: &Script) -> &'static str {

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
-
 use super::session::Session;
 use super::syntax::literal;
 use super::transaction::State;
@@ -40,7 +38,7 @@ pub(super) fn schema(session: &mut Session, pattern: Option<&str>) -> Result<(),
         "SELECT sql || ';' || char(10) FROM {objects} WHERE sql IS NOT NULL AND tbl_name LIKE \
          {pattern} ORDER BY rowid"
     ))?;
-    let text: String = rows.iter().filter_map(|row| row[0].as_str()).collect();
+    let text: String = rows.iter().filter_map(|row| row[0].as_text()).collect();
     session.show(&text)
 }
 
@@ -54,7 +52,7 @@ pub(super) fn names(session: &mut Session) -> Names {
     let rows = session.query_at_level("none", &columns);
     let mut names = Names::new();
     for row in rows.unwrap_or_default() {
-        if let (Some(table), Some(column)) = (row[0].as_str(), row[1].as_str()) {
+        if let (Some(table), Some(column)) = (row[0].as_text(), row[1].as_text()) {
             names
                 .entry(escape(table).into_owned())
                 .or_default()
@@ -71,10 +69,7 @@ fn list(session: &mut Session, condition: &str) -> Result<(), ClientError> {
         "SELECT name FROM {objects} WHERE {condition} AND name NOT LIKE 'sqlite\\_%' ESCAPE \
          '\\' ORDER BY name"
     ))?;
-    let names: Vec<&str> = rows
-        .iter()
-        .filter_map(|row: &Value| row[0].as_str())
-        .collect();
+    let names: Vec<&str> = rows.iter().filter_map(|row| row[0].as_text()).collect();
     session.show(&in_columns(&names, session.output.width().unwrap_or(80)))
 }
 

@@ -6,11 +6,11 @@ use std::fmt::{self, Display, Formatter};
 use textwrap::{Options, WordSplitter};
 use unicode_width::UnicodeWidthStr;
 
-use super::format::{Format, Rows};
+use super::format::Format;
 use super::grid::{self, Fit};
 use super::mode::Mode;
 use super::syntax::literal;
-use super::value::Cell;
+use super::value::{Cell, Rows};
 use crate::escape::escape;
 
 /// Columns are not wrapped to less than this, which is also enough for any number.
@@ -26,19 +26,19 @@ const BLOB_BYTES_MAX: usize = 32;
 pub(super) struct Screen<'a> {
     format: &'a Format,
     headers: Vec<String>,
-    rows: Vec<Vec<Cell<'a>>>,
+    rows: &'a [Vec<Cell>],
     width: usize,
     /// `None` selects records.
     fit: Option<Fit>,
 }
 
 impl<'a> Screen<'a> {
-    pub(super) fn new(format: &'a Format, rows: Rows<'a>, width: usize) -> Self {
-        let header = |header: &&str| visible(header).replace('\n', " ");
+    pub(super) fn new(format: &'a Format, rows: &'a Rows, width: usize) -> Self {
+        let header = |header: &String| visible(header).replace('\n', " ");
         let mut screen = Self {
             format,
             headers: rows.headers.iter().map(header).collect(),
-            rows: rows.cells,
+            rows: &rows.cells,
             width,
             fit: None,
         };
@@ -57,7 +57,7 @@ impl<'a> Screen<'a> {
             .collect();
         let mut has_newline = false;
         let mut widest = 0;
-        for row in &self.rows {
+        for row in self.rows {
             for (cell, width) in row.iter().zip(&mut widths) {
                 let text = Some(self.label(cell)).filter(|label| label.len() <= CELL_BYTES_MAX)?;
                 let own = text.lines().map(UnicodeWidthStr::width).fold(0, usize::max);
@@ -78,7 +78,7 @@ impl<'a> Screen<'a> {
     }
 
     /// Formats a value. Text that could be mistaken for NULL or a BLOB is quoted.
-    fn label(&self, cell: &Cell<'_>) -> String {
+    fn label(&self, cell: &Cell) -> String {
         let null = self.format.null.as_deref().unwrap_or("NULL");
         match cell {
             Cell::Blob(bytes) if bytes.len() > BLOB_BYTES_MAX => {
@@ -126,7 +126,7 @@ impl Display for Screen<'_> {
         let Some(fit) = &self.fit else {
             return self.records(out);
         };
-        let labels = |row: &Vec<Cell<'_>>| row.iter().map(|cell| self.label(cell)).collect();
+        let labels = |row: &Vec<Cell>| row.iter().map(|cell| self.label(cell)).collect();
         self.rows.chunks(TABLE_ROWS_MAX).try_for_each(|rows| {
             let rows = rows.iter().map(labels);
             out.write_str(&grid::draw(self.format, &self.headers, rows, Some(fit)))

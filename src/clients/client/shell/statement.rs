@@ -67,12 +67,21 @@ pub(super) fn kind(statement: &str) -> Kind {
     }
 }
 
-/// Returns whether a statement begins like one that only reads.
-pub(super) fn is_read(statement: &str) -> bool {
-    has_verb(
-        statement,
-        &["EXPLAIN", "PRAGMA", "SELECT", "VALUES", "WITH"],
-    )
+/// Returns whether a statement is a query, which can run twice.
+pub(super) fn is_query(statement: &str) -> bool {
+    has_verb(statement, &["EXPLAIN", "SELECT", "VALUES", "WITH"]) && effect(statement).is_none()
+}
+
+/// Returns the name, in lower case, in a SAVEPOINT, a RELEASE or a ROLLBACK TO.
+pub(super) fn savepoint(statement: &str) -> Option<String> {
+    if !has_verb(statement, &["RELEASE", "ROLLBACK", "SAVEPOINT"]) {
+        return None;
+    }
+    let names = tokens(statement).skip(1).filter_map(|token| match token {
+        Token::Word(name) | Token::Quoted(name) => Some(name),
+        Token::Symbol(_) => None,
+    });
+    names.last().map(str::to_ascii_lowercase)
 }
 
 /// Returns whether the first word of a statement is one of `verbs`.
@@ -128,24 +137,6 @@ pub(super) fn changes_schema(statement: &str) -> bool {
     has_verb(statement, &["ALTER", "CREATE", "DROP", "ROLLBACK"])
 }
 
-/// Returns whether a statement assigns to `PRAGMA foreign_keys`, in any spelling.
-pub(super) fn sets_foreign_keys(statement: &str) -> bool {
-    // SQLite applies the pragma while compiling it, even under EXPLAIN.
-    let mut tokens = without_explain(statement);
-    if !tokens.next().is_some_and(|token| token.is_word("PRAGMA")) {
-        return false;
-    }
-    let mut name = "";
-    for token in tokens {
-        name = match token {
-            Token::Symbol(b'=' | b'(') => return name.eq_ignore_ascii_case("foreign_keys"),
-            Token::Symbol(_) => "",
-            Token::Word(text) | Token::Quoted(text) => text,
-        };
-    }
-    false
-}
-
 /// Returns whether a statement creates a temporary table, index, view or trigger.
 pub(super) fn creates_temporary_object(statement: &str) -> bool {
     let is_temp = |token: &Token<'_>| match token {
@@ -160,11 +151,6 @@ pub(super) fn creates_temporary_object(statement: &str) -> bool {
             || pairs.any(|pair| is_temp(&pair[0]) && pair[1] == Token::Symbol(b'.'))))
 }
 
-/// Returns whether running a statement calls `last_insert_rowid()` directly.
-pub(super) fn reads_last_rowid(statement: &str) -> bool {
-    !changes_schema(statement) && tokens(statement).any(|token| token.is_word("last_insert_rowid"))
-}
-
 /// Returns whether a character may appear in an unquoted identifier.
 pub(super) fn is_identifier_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$'
@@ -176,7 +162,8 @@ fn without_explain(statement: &str) -> impl Iterator<Item = Token<'_>> {
         .skip_while(|token| *token == SEMICOLON || is_any_of(*token, &["EXPLAIN", "QUERY", "PLAN"]))
 }
 
-fn creates_trigger(statement: &str) -> bool {
+/// Returns whether a statement creates a trigger.
+pub(super) fn creates_trigger(statement: &str) -> bool {
     let mut tokens = without_explain(statement);
     tokens.next().is_some_and(|token| token.is_word("CREATE"))
         && tokens

@@ -1,4 +1,4 @@
-//! The shell's explicit transaction.
+//! The shell's stream, and the explicit transaction on it.
 //!
 //! When a transaction ends with an error, or fails to begin, the rest of its statements must not
 //! run on their own. They may already be on their way, from a script or pasted into the terminal.
@@ -6,10 +6,8 @@
 
 use std::mem;
 
-use serde_json::{Value, json};
-
-use super::hrana::Stream;
-use super::statement::Kind;
+use super::hrana::{Reply, Scope, Statement, Stream};
+use super::statement::{self, Kind};
 use crate::cluster::Cluster;
 use crate::error::{ClientError, ShellError};
 
@@ -25,16 +23,44 @@ pub(super) enum State {
     Aborted,
 }
 
-/// The state of the transaction, and the stream that it runs on.
+/// What an error did to the transaction.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Notice {
+    Aborted,
+    OutcomeUnknown,
+    RolledBack,
+}
+
+impl Notice {
+    /// `continues` says whether further input may run.
+    pub(super) const fn text(self, continues: bool) -> &'static str {
+        match self {
+            Self::Aborted if continues => {
+                "The transaction is aborted and changed nothing. Statements are skipped until \
+                 ROLLBACK."
+            }
+            Self::Aborted | Self::RolledBack => "The transaction was rolled back.",
+            Self::OutcomeUnknown => {
+                "The transaction may have committed. Check before you repeat it."
+            }
+        }
+    }
+}
+
+/// The stream of the shell, and the state of its transaction.
 #[derive(Default)]
 pub(super) struct Transaction {
     pub(super) state: State,
-    /// What the last error did to the transaction. Printed after that error.
-    pub(super) notice: Option<&'static str>,
+    /// Printed after the last error.
+    pub(super) notice: Option<Notice>,
     stream: Stream,
+    /// The stream as it was before the transaction, with which the shell continues after an abort.
+    before: Stream,
+    /// The savepoints in the input, if the first of them has begun the transaction.
+    savepoints: Vec<String>,
 }
 
-/// The settings of a request in a transaction.
+/// The settings of a request.
 pub(super) struct Context<'a> {
     pub(super) cluster: &'a Cluster,
     /// The query string of the request.
@@ -44,8 +70,24 @@ pub(super) struct Context<'a> {
 }
 
 impl Transaction {
-    /// Runs statements until one fails, and returns a response like that of `/db/request`. `kind`
-    /// is the kind of the last statement.
+    /// Runs statements outside a transaction, until one fails.
+    ///
+    /// # Errors
+    /// The request failed as a whole.
+    pub(super) fn run_outside(
+        &mut self,
+        context: &Context<'_>,
+        scope: Scope,
+        statements: &[Statement<'_>],
+    ) -> Result<Reply, ClientError> {
+        self.stream.open(context.cluster)?;
+        self.before = self.stream.clone();
+        self.stream
+            .run(context.cluster, context.parameters, statements, scope)
+    }
+
+    /// Runs statements that begin, continue or end a transaction, until one fails. `kind` is the
+    /// kind of the last statement.
     ///
     /// # Errors
     /// The request failed as a whole.
@@ -53,29 +95,30 @@ impl Transaction {
         &mut self,
         context: &Context<'_>,
         kind: Kind,
-        statements: &[Value],
-    ) -> Result<Value, ClientError> {
-        let Context {
-            cluster,
-            parameters,
-            is_script,
-        } = *context;
-        let sent = self.stream.run(cluster, parameters, statements);
+        statements: &[Statement<'_>],
+    ) -> Result<Reply, ClientError> {
+        let cluster = context.cluster;
+        let sent = if self.state == State::Open {
+            self.stream
+                .run(cluster, context.parameters, statements, Scope::Transaction)
+        } else {
+            self.run_outside(context, Scope::Read, statements)
+        };
         let may_commit = matches!(kind, Kind::Commit | Kind::Release);
-        let may_continue = self.state == State::Open && !is_script;
+        let may_continue = self.state == State::Open && !context.is_script;
         let (is_outcome_unknown, result) = match sent {
-            Ok(reply) if !reply.has_failed => {
-                if reply.is_in_transaction {
-                    self.state = State::Open;
+            Ok(reply) if reply.error.is_none() => {
+                self.state = if reply.is_in_transaction {
+                    State::Open
                 } else {
-                    *self = Self::default();
-                }
-                return Ok(reply.content);
+                    State::Autocommit
+                };
+                return Ok(reply);
             }
             Ok(reply) if may_continue && reply.is_in_transaction && self.is_usable(context) => {
-                return Ok(reply.content);
+                return Ok(reply);
             }
-            Ok(reply) => (reply.is_outcome_unknown, Ok(reply.content)),
+            Ok(reply) => (reply.is_outcome_unknown(), Ok(reply)),
             // Nothing was sent, so the user can retry the statement.
             Err(error @ ClientError::Unreachable(_)) if may_continue => return Err(error),
             Err(error @ ClientError::Unreachable(_)) => (false, Err(error)),
@@ -89,48 +132,74 @@ impl Transaction {
             ),
             Err(error) => (may_commit, Err(error)),
         };
-        self.abort(cluster);
-        if matches!(kind, Kind::Commit | Kind::Rollback) {
-            self.state = State::Autocommit;
-            self.notice = Some(ROLLED_BACK);
-        }
+        self.abort(cluster, kind);
         if is_outcome_unknown {
-            self.notice = Some(OUTCOME_UNKNOWN);
+            self.notice = Some(Notice::OutcomeUnknown);
         }
         result
     }
 
-    /// Rolls the transaction back because of an error.
-    pub(super) fn abort(&mut self, cluster: &Cluster) {
-        mem::take(&mut self.stream).close(cluster);
-        self.state = State::Aborted;
-        self.notice = Some(ABORTED);
+    /// Rolls the transaction back because a statement of this `kind` has failed.
+    pub(super) fn abort(&mut self, cluster: &Cluster, kind: Kind) {
+        self.roll_back(cluster);
+        (self.state, self.notice) = match kind {
+            Kind::Commit | Kind::Rollback => (State::Autocommit, Some(Notice::RolledBack)),
+            _ => (State::Aborted, Some(Notice::Aborted)),
+        };
     }
 
-    /// Rolls the transaction back at the end of the input.
+    /// Follows the savepoints in the input, also those that are skipped. Returns whether `text`
+    /// releases the one that has begun the transaction.
+    pub(super) fn track_savepoints(&mut self, kind: Kind, text: &str) -> bool {
+        if self.state == State::Autocommit {
+            self.savepoints.clear();
+        } else if self.savepoints.is_empty() {
+            return false;
+        }
+        let Some(name) = statement::savepoint(text) else {
+            return false;
+        };
+        match (kind, self.savepoints.iter().rposition(|it| *it == name)) {
+            (Kind::Savepoint, _) => self.savepoints.push(name),
+            (Kind::Release, Some(0)) => return true,
+            (Kind::Release, Some(at)) => self.savepoints.truncate(at),
+            (_, Some(at)) => self.savepoints.truncate(at + 1),
+            (_, None) => {}
+        }
+        false
+    }
+
+    /// Ends the transaction without committing it.
     ///
     /// # Errors
     /// A transaction was open. The error that aborted one has already been reported.
     pub(super) fn end(&mut self, cluster: &Cluster) -> Result<(), ClientError> {
-        let ended = mem::take(self);
-        ended.stream.close(cluster);
-        match ended.state {
-            State::Autocommit | State::Aborted => Ok(()),
-            State::Open => Err(ShellError::Uncommitted.into()),
+        let was_open = self.state == State::Open;
+        self.roll_back(cluster);
+        self.state = State::Autocommit;
+        if was_open {
+            return Err(ShellError::Uncommitted.into());
+        }
+        Ok(())
+    }
+
+    /// Needs no response, so the session keeps its settings even if the cluster is unreachable.
+    fn roll_back(&mut self, cluster: &Cluster) {
+        if self.state == State::Open {
+            mem::replace(&mut self.stream, self.before.clone()).close(cluster);
         }
     }
 
     /// Whether the transaction survived an error. One that the cluster has aborted is still
     /// reported as open, but rejects all statements.
     fn is_usable(&mut self, context: &Context<'_>) -> bool {
-        let probe = self
-            .stream
-            .run(context.cluster, context.parameters, &[json!("SELECT 1")]);
-        probe.is_ok_and(|reply| !reply.has_failed)
+        let probe = ["SELECT 1".into()];
+        let reply = self.stream.run(
+            context.cluster,
+            context.parameters,
+            &probe,
+            Scope::Transaction,
+        );
+        reply.is_ok_and(|reply| reply.error.is_none())
     }
 }
-
-const ABORTED: &str =
-    "The transaction is aborted and changed nothing. Statements are skipped until ROLLBACK.";
-const ROLLED_BACK: &str = "The transaction was rolled back.";
-const OUTCOME_UNKNOWN: &str = "The transaction may have committed. Check before you repeat it.";

@@ -1,77 +1,117 @@
-//! Decodes result values from JSON and formats them.
-//!
-//! JSON has only one number type, so a whole number in a REAL column is treated as a real. BLOBs
-//! arrive as arrays of bytes.
+//! The results of statements, as libSQL's protocol encodes them, and the formats of their values.
+//! No format loses a digit or a byte.
 
 use std::borrow::Cow;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use serde::{Deserialize, Deserializer, de};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::syntax::literal;
 
-/// One value of a result row.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Cell<'a> {
-    Blob(Vec<u8>),
-    /// Kept as text, because an `f64` cannot represent every integer.
-    Integer(String),
-    Null,
-    Real(f64),
-    Text(&'a str),
+/// A number that SQLite and JSON parsers read as infinity.
+const INFINITY: &str = "9.0e+999";
+
+/// The result of one statement.
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct Rows {
+    #[serde(rename = "cols", deserialize_with = "names")]
+    pub(super) headers: Vec<String>,
+    #[serde(rename = "rows")]
+    pub(super) cells: Vec<Vec<Cell>>,
+    #[serde(rename = "affected_row_count")]
+    pub(super) changes: u64,
+    #[serde(default, rename = "query_duration_ms")]
+    pub(super) milliseconds: f64,
 }
 
-impl<'a> Cell<'a> {
-    /// Decodes a value from a column whose declared type is `type_name`.
-    pub(super) fn new(value: &'a Value, type_name: &str) -> Self {
-        match value {
-            Value::Null | Value::Object(_) => Self::Null,
-            // SQLite has no boolean type; such a column holds integers.
-            Value::Bool(is_true) => Self::Integer(u8::from(*is_true).to_string()),
-            Value::Number(number) => {
-                let is_real = ["real", "float", "double"]
-                    .iter()
-                    .any(|name| type_name.starts_with(name));
-                let text = number.to_string();
-                match text.parse::<f64>() {
-                    // Adding zero turns -0.0 into 0.0.
-                    Ok(real) if is_real || text.contains(['.', 'e']) => Self::Real(real + 0.0),
-                    _ => Self::Integer(text),
-                }
-            }
-            Value::String(text) => Self::Text(text),
-            Value::Array(bytes) => {
-                let byte = |byte: &Value| byte.as_u64().and_then(|byte| u8::try_from(byte).ok());
-                Self::Blob(bytes.iter().filter_map(byte).collect())
-            }
-        }
+fn names<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    struct Column {
+        name: String,
     }
+    let columns = Vec::<Column>::deserialize(deserializer)?;
+    Ok(columns.into_iter().map(|column| column.name).collect())
+}
 
-    /// Formats the value for display. Like `sqlite3`, this stops at a NUL and shows a BLOB as text.
-    pub(super) fn plain(&self, null: &'a str) -> Cow<'a, str> {
-        let until_zero = |text: &'a str| text.split('\0').next().unwrap_or_default();
+/// One value of a result row.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Cell {
+    Blob(Vec<u8>),
+    Integer(i64),
+    Null,
+    Real(f64),
+    Text(String),
+}
+
+/// A value in a response.
+#[derive(Deserialize)]
+struct Tagged<'a> {
+    #[serde(rename = "type")]
+    class: &'a str,
+    /// Unparsed, because only the text of a number can hold infinity.
+    #[serde(borrow)]
+    value: Option<&'a RawValue>,
+    base64: Option<String>,
+}
+
+impl Tagged<'_> {
+    fn decode(self) -> Option<Cell> {
+        let value = self.value.map_or("", RawValue::get);
+        Some(match self.class {
+            "blob" => Cell::Blob(STANDARD_NO_PAD.decode(self.base64?).ok()?),
+            "float" => Cell::Real(value.parse().ok()?),
+            "integer" => Cell::Integer(value.trim_matches('"').parse().ok()?),
+            "null" => Cell::Null,
+            "text" => Cell::Text(serde_json::from_str(value).ok()?),
+            _ => return None,
+        })
+    }
+}
+
+impl<'de> Deserialize<'de> for Cell {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let cell = Tagged::deserialize(deserializer)?.decode();
+        cell.ok_or_else(|| de::Error::custom("invalid value"))
+    }
+}
+
+impl Cell {
+    /// The value, if it is a text.
+    pub(super) fn as_text(&self) -> Option<&str> {
         match self {
-            Self::Blob(bytes) => {
-                let bytes = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
-                String::from_utf8_lossy(bytes).into_owned().into()
-            }
-            Self::Integer(text) => text.clone().into(),
-            Self::Null => null.into(),
-            Self::Real(value) => rounded(*value).into(),
-            Self::Text(text) => until_zero(text).into(),
+            Self::Text(text) => Some(text),
+            _ => None,
         }
     }
 
-    /// Formats the value as an SQL literal.
+    /// Formats the value for display. A BLOB is shown as text if it is one, and else as a literal.
+    pub(super) fn plain<'a>(&'a self, null: &'a str) -> Cow<'a, str> {
+        match self {
+            Self::Blob(bytes) => match str::from_utf8(bytes) {
+                Ok(text) if !text.contains('\0') => text.into(),
+                _ => self.literal().into(),
+            },
+            Self::Integer(value) => value.to_string().into(),
+            Self::Null => null.into(),
+            Self::Real(value) => real(*value, "Inf").into(),
+            Self::Text(text) => text.into(),
+        }
+    }
+
+    /// Formats the value as an SQL expression.
     pub(super) fn literal(&self) -> String {
         match self {
-            Self::Blob(bytes) => {
-                let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-                format!("X'{digits}'")
+            Self::Blob(bytes) => hexadecimal(bytes),
+            // SQL text ends at a NUL, and the sqlite3 shell reads CR LF as LF.
+            Self::Text(text) if text.contains(['\0', '\r']) => {
+                format!("CAST({} AS TEXT)", hexadecimal(text.as_bytes()))
             }
-            Self::Integer(text) => text.clone(),
-            Self::Null => "NULL".to_owned(),
-            Self::Real(value) => exact(*value),
             Self::Text(text) => literal(text),
+            Self::Real(value) => real(*value, INFINITY),
+            Self::Integer(_) | Self::Null => self.plain("NULL").into_owned(),
         }
     }
 
@@ -82,88 +122,84 @@ impl<'a> Cell<'a> {
                 let text: String = bytes.iter().copied().map(char::from).collect();
                 Value::from(text).to_string()
             }
-            Self::Integer(text) => text.clone(),
-            Self::Null => "null".to_owned(),
-            Self::Real(value) => exact(*value),
-            Self::Text(text) => Value::from(*text).to_string(),
+            Self::Text(text) => Value::from(text.as_str()).to_string(),
+            Self::Real(value) => real(*value, INFINITY),
+            Self::Integer(_) | Self::Null => self.plain("null").into_owned(),
         }
     }
 }
 
-/// Formats a real with 15 significant digits, which hides binary rounding errors.
-fn rounded(value: f64) -> String {
-    const DIGITS: i32 = 15;
-    let scientific = format!("{value:.*e}", 14);
-    let Some((digits, exponent)) = scientific.split_once('e') else {
-        return scientific.replace("inf", "Inf");
-    };
-    let exponent: i32 = exponent.parse().unwrap_or_default();
-    let whole = |text: &str| {
-        let text = text.trim_end_matches('0');
-        format!("{text}{}", if text.ends_with('.') { "0" } else { "" })
-    };
-    if (-4..DIGITS).contains(&exponent) {
-        let decimals = usize::try_from(DIGITS - 1 - exponent).unwrap_or_default();
-        let text = format!("{value:.decimals$}");
-        return if decimals == 0 {
-            format!("{text}.0")
-        } else {
-            whole(&text)
-        };
-    }
-    let sign = if exponent < 0 { '-' } else { '+' };
-    format!("{}e{sign}{:02}", whole(digits), exponent.abs())
+fn hexadecimal(bytes: &[u8]) -> String {
+    let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("X'{digits}'")
 }
 
-/// The shortest text that parses back to the same real.
-fn exact(value: f64) -> String {
-    format!("{value:?}").replace("inf", "9.0e+999")
+/// Formats a real in SQLite's notation, with the fewest digits that parse back to the same value.
+fn real(value: f64, infinity: &str) -> String {
+    let scientific = format!("{value:e}");
+    let Some((digits, exponent)) = scientific.split_once('e') else {
+        return scientific.replace("inf", infinity);
+    };
+    let exponent: i32 = exponent.parse().unwrap_or_default();
+    let point = |text: &str| if text.contains('.') { "" } else { ".0" };
+    if (-4..15).contains(&exponent) {
+        let text = value.to_string();
+        return format!("{text}{}", point(&text));
+    }
+    format!("{digits}{}e{exponent:+03}", point(digits))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn reals_match_sqlite3() {
+    fn reals_keep_every_digit() {
         for (value, expected) in [
-            (0.1 + 0.2, "0.3"),
+            (0.1 + 0.2, "0.30000000000000004"),
             (3.0, "3.0"),
             (-2.5, "-2.5"),
             (0.0, "0.0"),
             (1e100, "1.0e+100"),
-            (123_456_789_012_345_678.0, "1.23456789012346e+17"),
+            (123_456_789_012_345_678.0, "1.2345678901234568e+17"),
             (999_999_999_999_999.0, "999999999999999.0"),
             (1e15, "1.0e+15"),
             (1e-5, "1.0e-05"),
             (0.0001, "0.0001"),
+            (f64::NEG_INFINITY, "-9.0e+999"),
         ] {
-            assert_eq!(rounded(value), expected);
+            assert_eq!(real(value, INFINITY), expected);
         }
     }
 
     #[test]
     fn formats_each_storage_class() {
-        let large: Value = serde_json::from_str("9007199254740993").unwrap();
-        let blob = json!([65, 0, 255]);
-        for (value, type_name, plain, literal, json) in [
+        let large = "9007199254740993";
+        for (encoded, plain, literal, json) in [
             (
-                &large,
-                "integer",
-                "9007199254740993",
-                "9007199254740993",
-                "9007199254740993",
+                r#""integer","value":"9007199254740993""#,
+                large,
+                large,
+                large,
             ),
-            (&json!(3), "real", "3.0", "3.0", "3.0"),
-            (&json!(-0.0), "real", "0.0", "0.0", "0.0"),
-            (&json!(true), "boolean", "1", "1", "1"),
-            (&json!(null), "", "-", "NULL", "null"),
-            (&json!("it's"), "text", "it's", "'it''s'", "\"it's\""),
-            (&blob, "blob", "A", "X'4100ff'", "\"A\\u0000\u{ff}\""),
+            (r#""float","value":3"#, "3.0", "3.0", "3.0"),
+            (r#""null""#, "-", "NULL", "null"),
+            (r#""text","value":"it's""#, "it's", "'it''s'", "\"it's\""),
+            (
+                r#""text","value":"\r""#,
+                "\r",
+                "CAST(X'0d' AS TEXT)",
+                r#""\r""#,
+            ),
+            (r#""blob","base64":"QQ""#, "A", "X'41'", "\"A\""),
+            (
+                r#""blob","base64":"QQD/""#,
+                "X'4100ff'",
+                "X'4100ff'",
+                "\"A\\u0000\u{ff}\"",
+            ),
         ] {
-            let cell = Cell::new(value, type_name);
+            let cell: Cell = serde_json::from_str(&format!(r#"{{"type":{encoded}}}"#)).unwrap();
             let found = (&*cell.plain("-"), cell.literal(), cell.json());
             assert_eq!(found, (plain, literal.to_owned(), json.to_owned()));
         }

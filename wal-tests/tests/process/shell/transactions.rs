@@ -47,7 +47,7 @@ fn script_never_commits_part_of_a_transaction() {
             "BEGIN;\nINSERT INTO t VALUES(1) RETURNING a;\n{text}\nINSERT INTO t VALUES(2); COMMIT;
              SELECT count(*) FROM t;"
         );
-        let output = run(&["shell", "-host", cluster.address(0), &script]);
+        let output = run(&["shell", "-bail=false", "-host", cluster.address(0), &script]);
         assert_contains(&error(&output), message);
         let expected = if text == ".quit" { "1\n" } else { "1\n0\n" };
         assert_eq!(String::from_utf8_lossy(&output.stdout), expected, "{text}");
@@ -86,8 +86,7 @@ fn transaction_follows_the_foreign_key_setting_of_the_shell() {
     let script = format!(
         "{schema} {children} PRAGMA foreign_keys=OFF; {children} PRAGMA foreign_keys=ON; {children}"
     );
-    assert_eq!(succeed(&cluster(1, &[]), &script), "1 1 0");
-    assert_eq!(succeed(&cluster(1, &["-fk"]), &script), "0 1 0");
+    assert_eq!(succeed(&cluster(1, &[]), &script), "0 1 0");
 }
 
 #[test]
@@ -95,7 +94,10 @@ fn transaction_survives_a_follower_but_not_the_leader() {
     let mut cluster = cluster(3, &[]);
     let leader = cluster.wait_leader();
     let follower = (leader + 1) % 3;
-    let mut shell = start(binary(), &["shell", "-host", cluster.address(follower)]);
+    let mut shell = start(
+        binary(),
+        &["shell", "-bail=false", "-host", cluster.address(follower)],
+    );
     let mut input = shell.stdin.take().unwrap();
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines();
     let mut send = |text: &str| {
@@ -189,18 +191,10 @@ fn prompt_shows_open_and_aborted_transactions() {
 }
 
 #[test]
-fn state_that_ends_with_a_transaction_is_not_used_outside_it() {
+fn temporary_table_needs_a_transaction() {
     let cluster = cluster(1, &[]);
     let shell = |script: &str| run(&["shell", "-host", cluster.address(0), script]);
     for script in ["CREATE TEMP TABLE t(a);", "CREATE TABLE \"temp\".t(a);"] {
         assert_contains(&error(&shell(script)), "run BEGIN first");
     }
-    let copy = "INSERT INTO t VALUES(-last_insert_rowid());";
-    let script = format!("INSERT INTO t VALUES(7); BEGIN; {copy} COMMIT;");
-    assert_contains(&error(&shell(&script)), "from before BEGIN");
-    let script = format!("INSERT INTO t VALUES(8); BEGIN; INSERT INTO t VALUES(9); {copy} COMMIT;");
-    succeed(&cluster, &script);
-    assert_eq!(succeed(&cluster, "SELECT a FROM t ORDER BY a;"), "-3 7 8 9");
-    let warned = shell("SELECT last_insert_rowid();");
-    assert_contains(&String::from_utf8_lossy(&warned.stderr), "another client");
 }
