@@ -86,6 +86,45 @@ fn delete_cascades_and_drop_does_not() {
 
 #[test]
 #[ignore = "third party: cargo test-all --ci"]
+fn script_stops_at_the_first_error_and_values_are_exact() {
+    with_private_network(|| {
+        Console::with(&["-fk=false"], |it| {
+            let schema = r#"CREATE TABLE "x'41'"(id INTEGER PRIMARY KEY); CREATE TABLE c(p
+                REFERENCES "x'41'"); INSERT INTO "x'41'" VALUES(1); INSERT INTO c VALUES(1)"#;
+            execute(&it.address, "default", schema);
+            it.open("", "#query");
+            it.shows("#outline summary", &["c", "x'41'"]);
+            let (first, orphan) = ("INSERT INTO c VALUES(1)", "INSERT INTO c VALUES(9)");
+            for (sql, summary) in [
+                (format!("{orphan}; {first}"), "1 failed, 1 not run."),
+                (
+                    format!("BEGIN; {first}; {orphan}; COMMIT"),
+                    "1 not run, transaction rolled back",
+                ),
+                (format!("BEGIN; {first}"), "because COMMIT is missing"),
+            ] {
+                it.submit(&sql, "run");
+                it.page.wait_text(&mut it.cluster, summary);
+            }
+            it.click("#transaction");
+            it.submit(&format!("{first}; {orphan}"), "run");
+            it.page
+                .wait_text(&mut it.cluster, "1 failed, transaction rolled back");
+            let values = "SELECT count(*), 5.0, 9007199254740993, 1e18, -1e999, x'00ff' FROM c";
+            it.submit(values, "run");
+            let large = ["9007199254740993", "1000000000000000000.0", "-9.0e+999"];
+            it.shows(
+                "#results td",
+                &[&["1", "5.0"], &large[..], &["BLOB 2 B 00ff"]].concat(),
+            );
+            it.open("", "#tables/x'41'");
+            it.shows("#rows td:not(.edit)", &["1"]);
+        });
+    });
+}
+
+#[test]
+#[ignore = "third party: cargo test-all --ci"]
 fn editor_completes_explains_and_asks_before_dropping() {
     with_private_network(|| {
         Console::with(&[], |it| {
@@ -123,7 +162,7 @@ fn editor_completes_explains_and_asks_before_dropping() {
                 r#"DELETE FROM t WHERE "dd" != 'keep'; SELECT count(*) FROM t"#,
                 "run",
             );
-            it.shows("#results td", &["1"]);
+            it.page.wait_text(&mut it.cluster, "1 failed, 1 not run");
             it.click("#double-quotes");
             it.submit(r#"SELECT "dd""#, "run");
             it.shows("#results td", &["dd"]);

@@ -12,7 +12,7 @@ const TIMEOUT_MS = 10_000;
 // and no result or feed position survives. A name such as ".." must not reach the default database.
 export const DATABASE = new URLSearchParams(location.search).get("database")?.trim()
   .replace(/[^a-z0-9-]/g, "_") ?? "";
-const DATABASE_PATHS = /^(db\/|boot|statements|statistics)/;
+const DATABASE_PATHS = /^(db\/|v3\/|boot|statements|statistics)/;
 
 // A failed request. The status is 0 if there was no usable response.
 export class RequestError extends Error {
@@ -118,9 +118,54 @@ export async function run(endpoint, statements, parameters, signal, headers) {
   return response.results;
 }
 
-// Returns the rows of a query, by default from this node's own copy, which needs no leader.
+// Returns the rows of a query. A column in double quotes may have been dropped meanwhile, and must
+// not become a string. A query without such quotes can still use an old view that has them.
 export async function read(query, parameters, signal = AbortSignal.timeout(TIMEOUT_MS)) {
-  const [result] = await run("db/query", [query], { level: "none", ...parameters }, signal);
+  const defaults = { level: "linearizable", strict_quotes: query.includes('"') };
+  const [result] = await run("db/query", [query], { ...defaults, ...parameters }, signal);
   if (result.error) throw new Error(result.error);
   return result.values ?? [];
+}
+
+// Runs statements on a libSQL stream of their own, with foreign keys on, until one fails. Returns
+// the `results` up to that one, and whether a transaction `wasOpen` at the end and is rolled back.
+export async function runScript(statements, parameters, signal) {
+  const steps = ["PRAGMA foreign_keys=ON", ...statements].map((sql, at) =>
+    ({ stmt: { sql }, condition: at ? { type: "ok", step: at - 1 } : undefined }));
+  const requests = [{ type: "batch", batch: { steps } }, { type: "get_autocommit" },
+    { type: "close" }];
+  const path = `v3/pipeline?${new URLSearchParams(parameters)}`;
+  const response = JSON.parse(await post(path, JSON.stringify({ requests }), { signal }));
+  const [batch, state] = response.results;
+  const { step_results: ran, step_errors: errors } = batch.response?.result ?? {};
+  const rejection = batch.error ?? errors[0];
+  if (rejection) throw new Error(rejection.message);
+  const results = ran.slice(1).filter(Boolean).map(converted);
+  const error = errors.find(Boolean);
+  if (error) results.push({ error: error.message, isUnknown: error.code === "OUTCOME_UNKNOWN" });
+  return { results, wasOpen: !state.response?.is_autocommit };
+}
+
+function converted(result, at, all) {
+  const { cols, rows, affected_row_count: changes, last_insert_rowid: rowid } = result;
+  // A statement that inserts no rowid repeats the earlier one.
+  while (rowid && at > 0 && !all[at - 1].last_insert_rowid) at -= 1;
+  const earlier = all[at - 1]?.last_insert_rowid ?? "0";
+  return {
+    columns: cols.length ? cols.map(({ name }) => name) : undefined,
+    types: cols.map(({ decltype }) => decltype?.toLowerCase()),
+    values: rows.map((row) => row.map(decode)),
+    changes,
+    rowid: rowid === earlier ? null : rowid,
+    ms: result.query_duration_ms,
+  };
+}
+
+// See grid.js for the forms of a value.
+function decode({ type, value, base64 }) {
+  if (type === "blob") return Array.from(atob(base64), (it) => it.charCodeAt(0));
+  if (type === "integer") return Number.isSafeInteger(+value) ? +value : BigInt(value);
+  if (type !== "float") return value ?? null;
+  const text = Object.is(value, -0) ? "-0" : String(value);
+  return { real: text.replace(/^-?\d+$/, "$&.0").replace("Infinity", "9.0e+999") };
 }

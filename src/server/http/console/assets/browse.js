@@ -56,14 +56,15 @@ export function show(table, { pairs, search, level }) {
   const exact = [...new Set([...key, ...table.references.flatMap(({ from }) => from)])];
   find("rows-add").hidden = !key.length;
   const generated = shown.map(([, , , , , hidden]) => hidden > 1);
-  view = { table, name: table.name, columns, types, generated, key, exact, where: "", offset: 0 };
+  view = { table, name: table.name, columns, types, generated, key, exact, where: "", offset: 0,
+    level };
   find("rows-match").hidden = true;
   try {
     const { filter, sort } = fromSearch(search);
     for (const [name, value] of Object.entries(filter)) form.elements[name].value = value;
     const match = pairs.map(([name, value]) => values.equals(String(name), value)).join(" AND ");
     const where = match ? `\nWHERE ${match}` : condition(filter);
-    load({ filter, sort, pairs, match, where }, level);
+    load({ filter, sort, pairs, match, where });
   } catch (error) {
     fill(find("rows-count"), failure(error));
   }
@@ -105,12 +106,12 @@ async function navigate(changes) {
 function edit(key, cell, shown) {
   const isAsShown = async (where) => {
     const sql = `SELECT ${previews(view)} FROM ${identifier(view.name)}${where}`;
-    return JSON.stringify(await read([sql], { level: "weak" })) === JSON.stringify([shown]);
+    return JSON.stringify(await read(sql)) === JSON.stringify([shown]);
   };
   fill(find("rows-message"), "");
   rowEditor.open(view.table, key, { cell, isAsShown }, async (message) => {
     // This node may not have applied the change yet.
-    await load({ total: undefined }, "weak");
+    await load({ total: undefined }, "linearizable");
     fill(find("rows-message"), message);
   });
 }
@@ -142,7 +143,7 @@ function select(list, { name, columns, where, sort, offset }, limit) {
 }
 
 // An expression for a value of limited length, as "TYPE BYTES CONTENT", where BYTES is 0 unless the
-// content is cut. Reals are sent as text, because JSON turns 5.0 into 5 and infinity into null.
+// content is cut. Reals are sent as text, because JSON turns 5.0 into 5 and has no infinity.
 function encoded(column, limit) {
   const name = identifier(column);
   const isLong = `octet_length(${name}) > ${limit}`;
@@ -166,11 +167,11 @@ function decode(value) {
 const previews = ({ columns }) => columns.map((column) => encoded(column, PREVIEW_BYTES));
 
 function query(sql, level, timeout = `${PAGE_TIMEOUT_MS}ms`) {
-  return read([sql], { level, db_timeout: timeout, timeout: "1h" }, requests.signal);
+  return read(sql, { level, db_timeout: timeout, timeout: "1h" }, requests.signal);
 }
 
 // Shows the rows of a changed view. Returns whether that worked; if not, the previous view stays.
-async function load(changes, level = "none") {
+async function load(changes, level = view.level) {
   stop();
   fill(find("rows-message"));
   const started = performance.now();

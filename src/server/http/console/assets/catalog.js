@@ -1,5 +1,10 @@
 // Schema queries. All except OBJECTS take the name of a table or view as their parameter.
 
+import { literal } from "./values.js";
+
+// Inserts the name as a literal, because rqlite's API would bind the name x'41' as a BLOB.
+export const about = (query, name) => query.replace("?", () => literal(["text", name]));
+
 // Omits shadow tables, which store the content of virtual tables. SQLite also lists the external
 // content table of an index `f` as one, if it is named `f_content`.
 export const OBJECTS = `SELECT name, replace(type, 'shadow', 'table') AS type, wr

@@ -77,7 +77,7 @@ function showSnippets(name) {
     "Connection string": url,
     JavaScript: 'import { createClient } from "@libsql/client"\n' +
       `const db = createClient({ url: "${url}"${token} })`,
-    Shell: `wallaby shell --host ${url}${user}`,
+    Shell: `wallaby shell --host '${url}'${user}`,
     HTTP: `curl${user} '${url}db/query?q=SELECT+1'`,
   };
   fill(find("snippets"), ...Object.entries(snippets).flatMap(([title, text]) => {

@@ -10,14 +10,14 @@ export function csv({ columns, values }) {
 
 function field(value) {
   if (value === null) return "";
-  const text = String(exported(value));
+  const text = String(value.real ?? exported(value));
   return text === "" || /[",\r\n]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 }
 
 // An array with one object for each row.
 export function json({ columns, values }) {
   const names = distinct(columns).map((name) => JSON.stringify(name));
-  const member = (value, at) => `${names[at]}:${literal(exported(value))}`;
+  const member = (value, at) => `${names[at]}:${value?.real ?? literal(exported(value))}`;
   const row = (cells, at) => `${at ? ",\n" : "\n"}{${cells.map(member).join(",")}}`;
   return ["[", ...(values || []).map(row), "\n]\n"];
 }

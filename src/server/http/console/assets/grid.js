@@ -1,7 +1,7 @@
 // A table of database values, its paging controls, and the dialog that shows one value.
 //
-// A value is null, a number, a string, or a BLOB as an array of bytes. The Tables page also has
-// {real}, a number as SQLite writes it, and {start, bytes}, the start of a long text or BLOB.
+// A value is null, an integer, a string, a BLOB as an array of bytes, or {real}, a number as SQLite
+// writes it. The Tables page also has {start, bytes}, the start of a long text or BLOB.
 
 import { button, element, failure, fill, find, table, visible } from "./elements.js";
 import { download } from "./export.js";

@@ -14,15 +14,18 @@ export let objects = [];
 // Columns are fetched when they are first needed, so that one broken view hides nothing else.
 const columns = new Map();
 const expanded = new Set();
+// The consistency level at which the list was read.
+let listedAt = "linearizable";
 
 export async function load(level) {
-  objects = await read([catalog.OBJECTS], { level });
+  objects = await read(catalog.OBJECTS, { level });
+  listedAt = level;
   columns.clear();
 }
 
 export function columnsOf(name) {
   if (!columns.has(name)) {
-    columns.set(name, read([catalog.COLUMNS, name]));
+    columns.set(name, read(catalog.about(catalog.COLUMNS, name), { level: listedAt }));
     columns.get(name).catch(() => columns.delete(name));
   }
   return columns.get(name);

@@ -1,20 +1,19 @@
 // The Query page: the schema, the SQL editor, the results and the query history.
 
 import { may } from "./access.js";
-import { DATABASE, run } from "./api.js";
+import { DATABASE, runScript } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import * as editor from "./editor.js";
 import { element, failure, fill, find } from "./elements.js";
 import * as outline from "./outline.js";
 import { renderResult } from "./result.js";
-import { isDestructive, oneLine, split, verb, withForeignKeys } from "./statements.js";
+import { isBoundary, isDestructive, oneLine, split, verb } from "./statements.js";
 import { count, duration } from "./units.js";
 
 const HISTORY = "wallaby.history";
 const HISTORY_MAX = 50;
 // A script can have thousands of statements. Above this limit, only errors and rows are shown.
 const RESULTS_SHOWN_MAX = 100;
-const READ_KEYWORDS = ["EXPLAIN", "SELECT", "VALUES"];
 const SCHEMA_KEYWORDS = ["ALTER", "CREATE", "DROP"];
 const CONFIRMED_SHOWN_MAX = 8;
 
@@ -38,7 +37,7 @@ export function prepare() {
   showHistory();
 }
 
-export async function show(level = "none") {
+export async function show(level = find("level").value) {
   await outline.load(level);
   showOutline();
 }
@@ -70,11 +69,14 @@ async function submit(rewrite = (statement) => statement) {
   saveToHistory(text.trim());
   try {
     const started = performance.now();
-    const results = await execute(statements, running.signal);
-    const parts = renderResults(results, statements);
-    fill(find("results"), summary(results, statements, performance.now() - started), ...parts);
+    const sent = find("transaction").checked ? inTransaction(statements) : statements;
+    const outcome = await execute(sent, running.signal);
+    const parts = renderResults(outcome.results, sent, sent !== statements);
+    const ms = performance.now() - started;
+    fill(find("results"), summary(outcome, statements, sent !== statements, ms), ...parts);
     // This node may not have applied the change yet. A failure only leaves the old list in place.
-    if (statements.some((it) => SCHEMA_KEYWORDS.includes(verb(it)))) show("weak").catch(() => {});
+    const changesSchema = statements.some((it) => SCHEMA_KEYWORDS.includes(verb(it)));
+    if (changesSchema) show("linearizable").catch(() => {});
   } catch (error) {
     const cancelled = "Cancelled. The outcome of any write is unknown: check whether it " +
       "committed before retrying.";
@@ -100,32 +102,40 @@ function showElapsed() {
   return setInterval(show, 1000);
 }
 
+function inTransaction(statements) {
+  if (!statements.some(isBoundary)) return ["BEGIN", ...statements, "COMMIT"];
+  throw new Error('Nothing was run: with "Single transaction", the statements cannot begin or ' +
+    "end a transaction. Remove BEGIN, COMMIT and ROLLBACK, or clear that box.");
+}
+
 function execute(statements, signal) {
-  const parameters = { level: find("level").value, timeout: find("timeout").value };
-  // Otherwise a BLOB would look like text, and dates and Booleans would not appear as stored.
-  Object.assign(parameters, { blob_array: "", raw_values: "" });
-  if (find("transaction").checked) parameters.transaction = "";
-  if (!find("double-quotes").checked) parameters.strict_quotes = "";
-  // `db/request` would reject a user who has only the query permission.
-  const onlyReads = statements.every((text) => READ_KEYWORDS.includes(verb(text)));
-  const endpoint = onlyReads || !may("execute") ? "db/query" : "db/request";
-  return run(endpoint, onlyReads ? statements : withForeignKeys(statements), parameters, signal);
+  const [level, timeout] = [find("level").value, find("timeout").value];
+  const isStrict = !find("double-quotes").checked;
+  return runScript(statements, { level, timeout, strict_quotes: isStrict }, signal);
 }
 
-function summary(results, statements, ms) {
-  const failed = results.filter((result) => result.error).length;
-  const parts = [`${count(statements.length, "statement")} in ${duration(ms)}`];
-  if (failed) parts.push(`${failed} failed`);
-  if (failed && find("transaction").checked) parts.push("transaction rolled back");
+// If the statements are `isWrapped`, the results include those of the added BEGIN and COMMIT.
+function summary({ results, wasOpen }, statements, isWrapped, ms) {
+  const { error, isUnknown } = results.at(-1);
+  const ran = Math.min(results.length - Number(isWrapped), statements.length);
+  const parts = [`${count(ran, "statement")} in ${duration(ms)}`];
+  if (error) parts.push("1 failed");
+  if (ran < statements.length) parts.push(`${statements.length - ran} not run`);
+  if (!isUnknown && (wasOpen || (error && isWrapped))) {
+    parts.push(`transaction rolled back${error ? "" : " because COMMIT is missing"}`);
+  }
   if (results.length > RESULTS_SHOWN_MAX) parts.push("showing only errors and results with rows");
-  return element("p", parts.join(", ") + ".", failed ? "bad" : "soft");
+  return element("p", parts.join(", ") + ".", error || wasOpen ? "bad" : "soft");
 }
 
-function renderResults(results, statements) {
+function renderResults(results, sent, isWrapped) {
   const isShort = results.length <= RESULTS_SHOWN_MAX;
-  const numbered = results.map((result, at) => [result, statements[at], at + 1]);
-  const kept = numbered.filter(([result]) => isShort || result.error || result.columns);
-  return kept.slice(0, RESULTS_SHOWN_MAX).map((one) => renderResult(...one));
+  const numbered = results.map((result, at) => [result, sent[at], at + Number(!isWrapped)]);
+  const isShown = ([result, statement]) => !result.error &&
+    (result.columns || (isShort && !(isWrapped && isBoundary(statement))));
+  const failed = numbered.filter(([result]) => result.error);
+  const kept = [...numbered.filter(isShown).slice(0, RESULTS_SHOWN_MAX), ...failed];
+  return kept.map((one) => renderResult(...one));
 }
 
 function loadHistory() {

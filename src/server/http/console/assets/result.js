@@ -18,7 +18,7 @@ const PLAN_NOTES = [
 // `number` is the statement's position in the script, starting at 1.
 export function renderResult(result, statement, number) {
   const node = element("section", null, "result");
-  const time = result.time === undefined ? "" : ` in ${duration(result.time * 1000)}`;
+  const time = result.ms === undefined ? "" : ` in ${duration(result.ms)}`;
   node.append(element("h3", [`${number}. `, element("code", oneLine(statement))]));
   const isPlan = outerWords(statement).slice(0, 3).join(" ") === "EXPLAIN QUERY PLAN";
   if (result.error) node.append(failure(new Error(result.error)));
@@ -29,10 +29,9 @@ export function renderResult(result, statement, number) {
 }
 
 function changes(result, statement) {
-  // For other statements, SQLite reports the count of the previous write.
   if (!WRITE_KEYWORDS.includes(verb(statement))) return "Done";
-  const last = result.last_insert_id ? ` (last insert rowid ${result.last_insert_id})` : "";
-  return `${count(result.rows_affected, "row")} changed${last}`;
+  const last = result.rowid ? ` (last insert rowid ${result.rowid})` : "";
+  return `${count(result.changes, "row")} changed${last}`;
 }
 
 function rows(result, number, time) {

@@ -7,7 +7,7 @@ import { DATABASE, read, run } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { highlight } from "./editor.js";
 import { element, failure, fill, find, visible } from "./elements.js";
-import { identifier, withForeignKeys } from "./statements.js";
+import { identifier } from "./statements.js";
 import { size } from "./units.js";
 import * as values from "./values.js";
 
@@ -154,7 +154,7 @@ async function reconcile() {
     "Your input is kept. Try again to apply it to the row as it is now."];
 }
 
-// Reads from the leader, because the page has only the start of each value, and may be old.
+// Reads the row again, because the page has only the start of each value, and may be old.
 async function fetchRow(table, key) {
   if (key.some(([type]) => type === "long" || type === "null")) {
     throw new Error("The key of this row is NULL or too long. Use the Query page.");
@@ -165,7 +165,7 @@ async function fetchRow(table, key) {
   const strict = keyOf(table).map((name, at) => values.identical(name, key[at]));
   const list = table.columns.map(([name]) => values.expression(name, VALUE_BYTES_MAX));
   const sql = `SELECT ${list} FROM ${identifier(table.name)}${clause([...byKey, ...strict])}`;
-  const found = await read([`${sql} LIMIT 2`], { level: "weak", strict_quotes: "" });
+  const found = await read(`${sql} LIMIT 2`);
   if (found.length !== 1) throw new Error("The row has been deleted, or its key has changed.");
   const row = found[0].map(values.parse);
   const unchanged = table.columns.flatMap(([name, declared, , , , isGenerated], at) =>
@@ -265,7 +265,8 @@ async function submit(sql, verb) {
   fill(message, element("p", "Saving ...", "soft"));
   try {
     // Without a transaction, a trigger's RAISE(FAIL) would report an error and keep the change.
-    const [result] = await run("db/execute", withForeignKeys([sql]),
+    // In one text, the statement does not run if the pragma fails.
+    const [result] = await run("db/execute", [`PRAGMA request_foreign_keys=ON; ${sql}`],
       { transaction: "", strict_quotes: "" }, AbortSignal.timeout(TIMEOUT_MS),
       { "Idempotency-Key": state.requestId });
     state.requestId = null;

@@ -19,6 +19,7 @@ export function prepare() {
     browse.stop();
   });
   find("objects-filter").addEventListener("input", showList);
+  find("objects-local").addEventListener("change", () => dispatchEvent(new Event("hashchange")));
   for (const tab of find("object-tabs").children) {
     tab.addEventListener("click", () => showTab(tab.value));
   }
@@ -31,11 +32,8 @@ export async function show(target) {
   const [fragment, match] = path.split("/");
   const visit = visits;
   find("object").hidden = true;
-  await outline.load("none");
-  // This node may not have a new table yet, so the leader is asked too, if there is one.
-  const isListed = outline.objects.some(([name]) => name === decodeURIComponent(fragment));
-  const level = fragment && !isListed && await outline.load("weak").then(() => "weak", () => null)
-    || "none";
+  const level = find("objects-local").checked ? "none" : "linearizable";
+  await outline.load(level);
   if (visit !== visits) return;
   const names = outline.objects.map(([name]) => name);
   opened = fragment || !names.length ? decodeURIComponent(fragment) : names[0];
@@ -49,7 +47,7 @@ export async function show(target) {
   start.show("no-object", !names.length);
   if (!exists) return;
   const about = [catalog.COLUMNS, catalog.INDEXES, catalog.FOREIGN_KEYS, catalog.DEFINITION];
-  const results = await run("db/query", about.map((sql) => [sql, opened]), { level });
+  const results = await run("db/query", about.map((sql) => catalog.about(sql, opened)), { level });
   const pairs = JSON.parse(decodeURIComponent(match || "[]"));
   if (visit === visits) open({ pairs, search: new URLSearchParams(search), level }, ...results);
 }

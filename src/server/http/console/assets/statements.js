@@ -97,17 +97,11 @@ export function isDestructive(statement) {
   return (first === "DELETE" || first === "UPDATE") && !outerWords(statement).includes("WHERE");
 }
 
-// Makes statements behave as in a libSQL session: foreign keys start on, the pragma for them ends
-// with the request, and DROP TABLE changes no other table. Returns the texts to send.
-export function withForeignKeys(statements) {
-  let setting = "PRAGMA request_foreign_keys=ON";
-  return statements.map((text) => {
-    const [, value] = oneLine(text).match(/^pragma\b[^=(]*foreign_keys\W*?([=(].*)/i) ?? [];
-    if (value) setting = `PRAGMA request_foreign_keys${value}`;
-    const pragma = verb(text) === "DROP" ? "PRAGMA request_foreign_keys=OFF" : setting;
-    // In one text, the statement does not run if the pragma fails.
-    return value ? setting : `${pragma}; ${text}`;
-  });
+// Whether a statement begins or ends a transaction, as opposed to a savepoint.
+export function isBoundary(statement) {
+  const first = verb(statement);
+  if (first === "ROLLBACK") return !outerWords(statement).includes("TO");
+  return ["BEGIN", "COMMIT", "END"].includes(first);
 }
 
 // A name as SQL, with quotes only if it needs them.
