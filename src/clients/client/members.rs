@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use ureq::http::Method;
+use wallaby_api::remedy::{quote, quote_list};
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -152,8 +153,8 @@ fn print_join_instructions(members: &[Member], shared_flags: &Value, backup_flag
         notes.push("Add the security flags of the other nodes, which version 0.5.0 does not list.");
     }
     let (shared_flags, backup_flags) = (words(shared_flags), words(backup_flags));
-    let mut arguments = vec![shell_quote(&addresses.join(","))];
-    arguments.extend(shared_flags.iter().map(|flag| shell_quote(flag)));
+    let mut arguments = vec![quote_list(&addresses)];
+    arguments.extend(shared_flags.iter().map(|flag| quote_flag(flag)));
     if has_flag(&shared_flags, "--http-cert") || has_flag(&shared_flags, "--node-cert") {
         notes.push("Its certificates must be valid for its own host.");
     }
@@ -173,7 +174,7 @@ fn print_join_instructions(members: &[Member], shared_flags: &Value, backup_flag
     }
     // The status has pairs of a flag, with one dash, and its value.
     for pair in backup_flags.chunks_exact(2) {
-        arguments.push(format!("-{} {}", pair[0], shell_quote(&pair[1])));
+        arguments.push(format!("-{} {}", pair[0], quote(&pair[1])));
     }
     if !backup_flags.is_empty() {
         notes.push("It also needs the object store's credentials.");
@@ -201,12 +202,7 @@ fn has_flag(flags: &[String], name: &str) -> bool {
     last.is_some_and(|(_, value)| value != "off" && !matches!(switch(value), Ok(false)))
 }
 
-/// Quotes an argument for a POSIX shell if necessary. Archive URLs often contain `?` and `&`.
-fn shell_quote(word: &str) -> String {
-    let is_plain =
-        |character: char| character.is_ascii_alphanumeric() || "-_./:=,".contains(character);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
+/// Quotes the value of `--name=value` for a POSIX shell, if it needs that.
+fn quote_flag(flag: &str) -> String {
+    Vec::from_iter(flag.splitn(2, '=').map(quote)).join("=")
 }

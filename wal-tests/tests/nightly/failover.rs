@@ -336,7 +336,15 @@ fn own_clients_survive_a_silent_host() {
     let programs = || {
         let mut programs = Vec::new();
         for (database, mount) in DATABASES.into_iter().zip(&mounts) {
-            let shell = [wallaby, "shell", "-host", &hosts, "-database", database];
+            let shell = [
+                wallaby,
+                "shell",
+                "-bail=false",
+                "-host",
+                &hosts,
+                "-database",
+                database,
+            ];
             let mut sqlite = command(&["sqlite3", "-cmd", ".timeout 30000"]);
             sqlite.arg(mount.database());
             programs.push(("shell".to_owned(), database, command(&shell)));

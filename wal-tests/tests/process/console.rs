@@ -306,8 +306,11 @@ fn transaction_left_open_is_an_error_and_changes_nothing() {
             return;
         };
         for (sql, expected) in [
-            ("BEGIN", "left its transaction open"),
-            ("BEGIN; CREATE TABLE t(a)", "2 failed"),
+            ("BEGIN", "1 statement in"),
+            (
+                "BEGIN; CREATE TABLE t(a)",
+                "rolled back because COMMIT is missing",
+            ),
             ("SELECT * FROM t", "no such table"),
         ] {
             let submit = format!("sql.value = {}; run.click()", json!(sql));

@@ -52,6 +52,8 @@ export async function show() {
   connection = own;
   const tables = find("changes-tables").value;
   const query = new URLSearchParams({ from: position, tables, follow: "" });
+  // A selected table may have been dropped since the feed was first opened.
+  if (position !== "now") query.set("allow_missing", "");
   try {
     const batches = await stream(`db/changes?${query}`, own.signal);
     showEnabled(true);
