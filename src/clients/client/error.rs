@@ -411,6 +411,9 @@ pub enum ShellError {
     /// `COMMIT` of an aborted transaction.
     #[error("cannot commit - the transaction was aborted")]
     CommitAborted,
+    /// A script has no LF.
+    #[error("the lines end with a CR alone; convert them to LF or CR LF")]
+    CrLineEnds,
     /// A row of a CSV file is malformed, or the cluster rejected it.
     #[error("{}, line {line}: {error}; {imported} rows were imported", file.display())]
     CsvRow {
@@ -437,6 +440,18 @@ pub enum ShellError {
     /// `.import` must create the table, and the file has no header line.
     #[error("{} is empty; cannot create a table without column names", .0.display())]
     EmptyCsv(PathBuf),
+    /// `.import` would create a table of one column, whose name has another usual separator.
+    #[error(
+        "the first line of {} seems to be separated by {found:?}; set that with .separator, or \
+         create the table first",
+        file.display()
+    )]
+    ImportOtherSeparator {
+        /// The CSV file.
+        file: PathBuf,
+        /// The separator in its first line.
+        found: String,
+    },
     /// `.import` cannot split fields at this separator.
     #[error(".import needs a separator of one ASCII character, not {0:?}; set it with .separator")]
     ImportSeparator(String),

@@ -179,6 +179,12 @@ impl Import<'_> {
         session: &mut Session,
         headers: &StringRecord,
     ) -> Result<(), ClientError> {
+        if headers.len() == 1
+            && let Some(found) = headers[0].matches([';', '\t', '|']).next()
+        {
+            let (file, found) = (self.file.to_owned(), found.to_owned());
+            return Err(ShellError::ImportOtherSeparator { file, found }.into());
+        }
         let columns = headers.iter().map(|header| identifier(header) + " TEXT");
         let columns: Vec<_> = columns.collect();
         let table = identifier(self.table);

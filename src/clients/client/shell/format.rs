@@ -50,7 +50,11 @@ impl Format {
     pub(super) fn text(&self, rows: &Rows) -> String {
         match self.mode {
             Mode::Box | Mode::Column | Mode::Markdown | Mode::Table => {
-                let plain = |cell: &Cell| cell.plain(self.null()).into_owned();
+                let plain = |cell: &Cell| match self.mode {
+                    // A renderer would drop the cells that a bar pushes out of the row.
+                    Mode::Markdown => cell.plain(self.null()).replace('|', "\\|"),
+                    _ => cell.plain(self.null()).into_owned(),
+                };
                 let cells = rows.cells.iter().map(|row| row.iter().map(plain).collect());
                 grid::draw(self, &rows.headers, cells, None)
             }

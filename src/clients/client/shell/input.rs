@@ -39,6 +39,17 @@ pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
     for number in 1.. {
         line.clear();
         let read = input.read_line(&mut line);
+        // Such a file is one line, which its first comment or dot command would swallow.
+        if number == 1
+            && line
+                .strip_suffix('\r')
+                .is_some_and(|text| text.contains('\r'))
+        {
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                ShellError::CrLineEnds,
+            ));
+        }
         if matches!(read, Ok(1..)) {
             // A CR stays, because it may be part of a string. Elsewhere it is whitespace.
             let text = line.strip_suffix('\n').unwrap_or(&line);
@@ -71,19 +82,9 @@ pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
     Ok(())
 }
 
-/// Runs the complete statements and commands that `script` has buffered.
-pub(super) fn run_pending(session: &mut Session, script: &mut Script) {
-    let items: Vec<Item> = std::iter::from_fn(|| script.next()).collect();
-    run_all(session, &items);
-    // The rest of a partial statement may be on its way, and must not run as one of its own.
-    if session.should_exit || (session.is_aborted && !session.has_typeahead()) {
-        script.clear();
-    }
-}
-
 /// Runs items until the session stops. The statements of a transaction share requests, because a
 /// dump would otherwise hold the write lock for one round trip per row.
-fn run_all(session: &mut Session, mut items: &[Item]) {
+pub(super) fn run_all(session: &mut Session, mut items: &[Item]) {
     while let [first, ..] = items
         && !session.should_exit
         && !session.is_aborted

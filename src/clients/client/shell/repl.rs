@@ -68,8 +68,7 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
                 }
                 typed.push_str(if typed.is_empty() { "" } else { "\n" });
                 typed.push_str(&line);
-                script.push(&line);
-                is_skipping = run_or_skip(session, &mut script, is_skipping);
+                is_skipping = run_or_skip(session, &mut script, &line, is_skipping);
                 if script.has_partial_statement() {
                     continue;
                 }
@@ -97,16 +96,25 @@ pub(super) fn run(session: &mut Session) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Runs the complete items of `script`, or discards them if the shell `is_skipping`. Returns
-/// whether the next line is skipped: an error stops all input that was sent before it was shown.
-fn run_or_skip(session: &mut Session, script: &mut Script, is_skipping: bool) -> bool {
+/// Adds the entered `text` to `script`, and runs its complete items unless the shell `is_skipping`.
+/// Returns whether the next text is skipped: an error stops all input that was sent before it.
+fn run_or_skip(session: &mut Session, script: &mut Script, text: &str, is_skipping: bool) -> bool {
+    let mut items = Vec::new();
+    // A paste has several lines.
+    for line in text.split('\n') {
+        script.push(line);
+        items.extend(std::iter::from_fn(|| script.next()));
+    }
     if is_skipping {
-        while script.next().is_some() {}
+        // The rest of a partial statement must not run as one of its own.
         return script.has_partial_statement() || session.has_typeahead();
     }
     session.reset_abort();
-    input::run_pending(session, script);
+    input::run_all(session, &items);
     let skips = session.is_aborted && session.has_typeahead();
+    if session.is_aborted && !skips {
+        script.clear();
+    }
     if skips {
         session.hint("The lines that were entered before this error are skipped.");
     }

@@ -464,14 +464,9 @@ impl Runner {
             | Error::OutOfService(_)
             | Error::TimedOut(_) => ErrorCode::BUSY,
         };
-        match (code, error) {
-            (_, Error::Unknown(_) | Error::ReplyNotCached(_)) => {
-                StepError::new(code, error.to_string())
-            }
-            (ErrorCode::OutcomeUnknown, _) => {
-                StepError::new(code, Error::Unknown(error.to_string()).to_string())
-            }
-            _ => StepError::new(code, error.to_string()),
+        match code {
+            ErrorCode::OutcomeUnknown => StepError::new(code, error.in_doubt().message()),
+            _ => StepError::new(code, error.message()),
         }
     }
 

@@ -69,18 +69,16 @@ impl Options {
         // A linearizable read meets any bound on staleness.
         let is_bounded = parameters.freshness.is_some() || parameters.index_min > 0;
         let level = match parameters.level() {
-            _ if is_bounded => Level::Linearizable,
-            RequestedLevel::Fixed(level) => level,
-            RequestedLevel::Auto if server.database.monitor().is_non_voter() => Level::None,
-            RequestedLevel::Auto => Level::Weak,
+            RequestedLevel::Unspecified => None,
+            _ if is_bounded => Some(Level::Linearizable),
+            RequestedLevel::Fixed(level) => Some(level),
+            RequestedLevel::Auto if server.database.monitor().is_non_voter() => Some(Level::None),
+            RequestedLevel::Auto => Some(Level::Linearizable),
         };
-        let has_level = parameters
-            .text("level")
-            .is_some_and(|text| !text.is_empty());
         let first_state = options.foreign_keys.map(SessionState::new);
         Self {
             timeout: timeout.min(server.options.timeout_max),
-            level: has_level.then_some(level),
+            level,
             first_state: first_state.unwrap_or_default(),
         }
     }

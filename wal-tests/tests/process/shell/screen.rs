@@ -72,8 +72,8 @@ fn values_are_unambiguous_and_cannot_control_the_terminal() {
     let file = dir.path().join("out");
     result(terminal, &format!(".once {}", file.display()));
     result(terminal, sql);
-    let row = "|   | NULL |   | A | X'41' |   |";
-    assert_contains(&std::fs::read_to_string(file).unwrap(), row);
+    let row = format!("|   | NULL |   | A | X'41' | X'{}' |", "00".repeat(99));
+    assert_contains(&std::fs::read_to_string(file).unwrap(), &row);
 
     result(
         terminal,

@@ -124,6 +124,11 @@ fn error_at_a_terminal_stops_the_input_that_was_sent_before_it() {
     }
     terminal.enter("ROLLBACK;", "wallaby> ");
     terminal.enter("DELETE FROM p WHERE id = 1;", "wallaby> ");
+
+    // A capable terminal marks a paste, and the line editor returns all its lines at once.
+    let terminal = &mut Terminal::shell(cluster.address(0), "export TERM=xterm");
+    terminal.press("\x1b[200~.mode list\nBEGIN;\nnonsense;\nDELETE FROM p;\nCOMMIT;\x1b[201~\r");
+    terminal.read_until("wallaby!> ");
     assert_eq!(succeed(&cluster, Input::Arguments, ROWS), "2|2\n");
 }
 
@@ -165,6 +170,8 @@ fn values_are_unchanged() {
         let script = "\u{feff}.mode list\r\nSELECT hex('a\r\nb\r');\r\n";
         assert_eq!(succeed(&cluster, input, script), "610D0A620D\n");
     }
+    let swallowed = shell(&cluster, Input::Pipe, &[], "-- first\rSELECT 1;\r");
+    assert_contains(&error(&swallowed), "CR alone");
     let values = "CREATE TABLE v(a); INSERT INTO v VALUES(0.1 + 0.2), (9007199254740993), (5.0),
         (1e999), ('x''41'''), ('a' || char(0, 13, 10) || 'b'), (x'00ff'), (NULL), ('');";
     let succeed = |script: &str| succeed(&cluster, Input::Pipe, script);
@@ -197,6 +204,9 @@ fn values_are_unchanged() {
         ));
         assert_eq!(found, expected, "{class}");
     }
+    std::fs::write(&file, "a;b\n1;2\n").unwrap();
+    let merged = shell(&cluster, Input::Pipe, &[], &format!(".import {file} new"));
+    assert_contains(&error(&merged), ".separator");
     assert_eq!(succeed("SELECT x'00ff', x'41';"), "X'00ff'|A\n");
 }
 
