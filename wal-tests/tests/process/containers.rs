@@ -114,11 +114,13 @@ fn image_generates_a_password_once() {
         assert_eq!(log.matches(password).count(), 1, "{log}");
         let shell = |flags: &[&str]| {
             let words = ["shell", "-host", cluster.address(0), "SELECT 1"];
-            wal_tests::process::run(&[&words, flags].concat()).stdout
+            wal_tests::process::run(&[&words, flags].concat())
         };
-        assert_eq!(shell(&[]), b"");
-        assert_eq!(shell(&["-user", &format!("admin:{password}")]), b"1\n");
-        assert_eq!(shell(&["-config", &login]), b"1\n");
+        assert!(!shell(&[]).status.success());
+        for flags in [["-user", &format!("admin:{password}")], ["-config", &login]] {
+            let output = shell(&flags);
+            assert_eq!(output.stdout, b"1\n", "{output:?}");
+        }
         cluster.stop(0);
     }
 }

@@ -54,7 +54,10 @@ fn baton_belongs_to_its_authenticated_user() {
         .clone()
         .with_token("ann:wrong")
         .execute(address, "COMMIT");
-    assert_eq!(impostor.unwrap_err().code(), Some("UNAUTHORIZED"));
+    assert!(matches!(
+        impostor,
+        Err(wal_tests::hrana::Error::Status { status: 401, .. })
+    ));
     let mut stream = stream.with_user("ann", "ann-secret");
     stream.execute(address, "COMMIT").unwrap();
     let mut anonymous = Stream::new().with_token("");
