@@ -64,7 +64,7 @@ fn reaped_voters_count_until_an_operator_removes_them() {
     let texts = [
         "2 of its 4 voters",
         "remove node3;",
-        "remove node4.wallaby.e~",
+        "remove 'node4.wallaby.e~",
     ];
     cluster.wait_problem(0, "redundant", &texts);
     let shown = run(&["status", "-host", &host]);
