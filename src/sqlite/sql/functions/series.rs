@@ -3,7 +3,7 @@
 
 use std::ffi::c_int;
 
-use rusqlite::types::{Type, ValueRef};
+use rusqlite::types::ValueRef;
 use rusqlite::vtab::{IndexConstraintOp, IndexInfo};
 use rusqlite::{Connection, ffi};
 
@@ -116,7 +116,7 @@ fn call(
     let (mut lowest, mut highest) = (i128::MIN, i128::MAX);
     let bounds = [EQUAL, AT_LEAST, ABOVE, AT_MOST, BELOW].into_iter();
     for (bound, &value) in bounds.filter(|bound| plan & bound != 0).zip(values) {
-        let (floor, ceiling) = neighbours(connection, value)?;
+        let (floor, ceiling) = neighbours(value);
         match bound {
             AT_LEAST => lowest = ceiling,
             ABOVE => lowest = floor + 1,
@@ -187,24 +187,14 @@ fn integer(connection: &Connection, value: ValueRef<'_>) -> Result<i64, Failure>
 
 /// The nearest integers at or below a bound, and at or above it.
 #[expect(clippy::cast_possible_truncation, reason = "the reals are integers")]
-fn neighbours(connection: &Connection, value: ValueRef<'_>) -> Result<(i128, i128), Failure> {
+fn neighbours(value: ValueRef<'_>) -> (i128, i128) {
     let real = match value {
-        ValueRef::Real(real) => Some(real),
-        ValueRef::Text(_) => {
-            // The comparison converts the text only if all of it is a number.
-            let number = "SELECT CASE WHEN ?1 = CAST(?1 AS NUMERIC) THEN ?1 + 0 END";
-            connection.query_row(number, [value], |row| {
-                let is_real = row.get_ref(0)?.data_type() == Type::Real;
-                is_real.then(|| row.get(0)).transpose()
-            })?
-        }
-        _ => None,
+        ValueRef::Integer(integer) => return (integer.into(), integer.into()),
+        ValueRef::Real(real) => real.clamp(-BEYOND_INTEGERS, BEYOND_INTEGERS),
+        // The column has no affinity, so a text or a BLOB sorts after all of its values.
+        _ => BEYOND_INTEGERS,
     };
-    let Some(real) = real.map(|real| real.clamp(-BEYOND_INTEGERS, BEYOND_INTEGERS)) else {
-        let integer = integer(connection, value)?.into();
-        return Ok((integer, integer));
-    };
-    Ok((real.floor() as i128, real.ceil() as i128))
+    (real.floor() as i128, real.ceil() as i128)
 }
 
 /// Larger than any 64-bit integer.

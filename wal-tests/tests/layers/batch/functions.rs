@@ -262,7 +262,9 @@ fn generate_series_equals_a_recursive_query() {
         let mut rest = "WHERE 1".to_owned();
         for _ in 0..random.below(4) {
             let operator = random.pick(&["=", "IS", "<", "<=", ">", ">=", "!="]);
-            let fraction = random.pick(&["", "", "", " + 0.5", " + 0.0", " + 1e30", " + NULL"]);
+            let fraction = random.pick(&[
+                "", "", "", " + 0.5", " + 0.0", " + 1e30", " + NULL", " || ''",
+            ]);
             rest += &format!(" AND value {operator} {}{fraction}", near(&mut random));
         }
         rest += random.pick(&["", " ORDER BY value", " ORDER BY value DESC"]);
@@ -283,7 +285,7 @@ fn generate_series_equals_a_recursive_query() {
     // A series without an end stops at its bound, long before the test's timeout.
     for (rest, values) in [
         ("(8) WHERE value <= 10", "8), (9), (10"),
-        (" WHERE value BETWEEN -1 AND '1.5'", "-1), (0), (1"),
+        (" WHERE value BETWEEN -1 AND 1.5", "-1), (0), (1"),
         (
             "(1, 1e18) ORDER BY value DESC LIMIT 1",
             "1000000000000000000",
