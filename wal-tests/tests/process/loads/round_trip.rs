@@ -70,9 +70,14 @@ fn content(path: &str, query: &str) -> Vec<String> {
         "PRAGMA application_id",
         "PRAGMA integrity_check",
     ];
-    let tables = user_tables(&database)
-        .into_iter()
-        .map(|table| format!("SELECT oid, * FROM {table} ORDER BY 1"));
+    let tables = user_tables(&database).into_iter().map(|table| {
+        // A table of fts5vocab has no rowid.
+        let has_rowid = database
+            .prepare(&format!("SELECT oid FROM {table}"))
+            .is_ok();
+        let columns = if has_rowid { "oid, *" } else { "*" };
+        format!("SELECT {columns} FROM {table} ORDER BY 1")
+    });
     let mut content = Vec::new();
     for sql in tables.chain(fixed.map(str::to_owned)) {
         let mut statement = database.prepare(&sql).unwrap();
