@@ -32,8 +32,8 @@ pub struct VersionRange {
 impl VersionRange {
     /// The versions of this release.
     pub const SUPPORTED: Self = Self {
-        newest: 5,
-        older: 0,
+        newest: 6,
+        older: 1,
     };
 
     /// The range of `newest` and the `older` versions before it. Returns `None` unless all of them
@@ -97,6 +97,7 @@ mod tests {
         let with =
             |newest, older| VersionRange::SUPPORTED.negotiate(VersionRange { newest, older });
         assert_eq!(with(5, 1), Some(ProtocolVersion(5)));
+        assert_eq!(with(6, 0), Some(ProtocolVersion(6)));
         assert_eq!(with(4, 1), None);
     }
 }

@@ -82,8 +82,8 @@ pub struct Settings {
     pub loaded_from: Option<ClusterId>,
 }
 
-/// The oldest release that may run in a cluster: 5 stands for 0.5. It enables all formats and
-/// requests of that release, and never falls.
+/// The oldest release that may run in a cluster: 5 stands for 0.5 and 0.6, and 6 for 0.7. It
+/// enables all formats and requests of that release, and never falls.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct ClusterVersion(pub u8);
 
@@ -91,7 +91,7 @@ impl ClusterVersion {
     /// The version of the oldest release whose files and messages this one reads.
     pub const OLDEST: Self = Self(5);
     /// The version of a new cluster, and of one whose upgrade is finalized.
-    pub const CURRENT: Self = Self(5);
+    pub const CURRENT: Self = Self(6);
 
     fn is_known(self) -> bool {
         (Self::OLDEST..=Self::CURRENT).contains(&self)

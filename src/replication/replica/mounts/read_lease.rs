@@ -69,6 +69,6 @@ pub(super) async fn recall(link: &Link<'_>) {
     }
 }
 
-const ANNOUNCED_SINCE: ClusterVersion = ClusterVersion::CURRENT;
+const ANNOUNCED_SINCE: ClusterVersion = ClusterVersion(6);
 /// Each renewal costs requests to all voters.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(20);

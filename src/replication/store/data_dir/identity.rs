@@ -3,7 +3,7 @@
 //! | Offset | Size | Field | Meaning |
 //! |---|---|---|---|
 //! | 0 | 8 | magic | `8E 57 4C 42 49 44 0A 1A` |
-//! | 8 | 4 | version | 3; see below |
+//! | 8 | 4 | version | 3 or 4; see below |
 //! | 12 | 4 | name length | bytes, at most 1024 |
 //! | 16 | 8 | Raft ID | random, never zero, never reused |
 //! | 24 | 16 | cluster ID | zero while the node belongs to no cluster |
@@ -16,9 +16,9 @@
 //! error.
 //!
 //! The version also stands for the whole directory. A release rejects a directory of another
-//! version instead of overlooking some of its files. Version 3 stands for the cluster version 0.5.
-//! Release 0.5.0 writes the same fields as version 2 for a named database, and on a node that has
-//! not yet received the cluster's first commit.
+//! version instead of overlooking some of its files. Version 3 stands for the cluster version 5,
+//! and version 4 for the cluster version 6. Release 0.5.0 writes the same fields as version 2 for a
+//! named database, and on a node that has not yet received the cluster's first commit.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -122,7 +122,12 @@ impl Identity {
         let name = self.name.as_bytes();
         let mut bytes = Vec::with_capacity(HEAD_BYTES + name.len() + 4);
         bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&VERSION.to_le_bytes());
+        let version = if self.cluster_version == ClusterVersion::CURRENT {
+            VERSION
+        } else {
+            UNFINALIZED_VERSION
+        };
+        bytes.extend_from_slice(&version.to_le_bytes());
         let name_bytes = u32::try_from(name.len()).expect("names are at most 1024 bytes");
         bytes.extend_from_slice(&name_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.raft_id.to_le_bytes());
@@ -168,7 +173,8 @@ impl Identity {
             return Err(corrupt("checksum mismatch"));
         }
         let cluster_version = match version {
-            INITIAL_VERSION | VERSION => ClusterVersion::OLDEST,
+            INITIAL_VERSION | UNFINALIZED_VERSION => ClusterVersion::OLDEST,
+            VERSION => ClusterVersion::CURRENT,
             _ => return Err(Error::Obsolete(file.to_owned())),
         };
         let name_bytes = fields.get_u32_le();
@@ -239,7 +245,8 @@ pub fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), Error> 
 /// The name of the identity file in the data directory.
 pub const FILE: &str = "identity";
 const MAGIC: [u8; 8] = [0x8e, b'W', b'L', b'B', b'I', b'D', b'\n', 0x1a];
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
+const UNFINALIZED_VERSION: u32 = 3;
 const INITIAL_VERSION: u32 = 2;
 const HEAD_BYTES: usize = 44;
 
@@ -262,8 +269,14 @@ mod tests {
 
     #[test]
     fn identity_round_trips() {
-        let read = Identity::decode(&example().encode(), Path::new("identity")).unwrap();
-        assert_eq!(read, example());
+        for cluster_version in [ClusterVersion::OLDEST, ClusterVersion::CURRENT] {
+            let identity = Identity {
+                cluster_version,
+                ..example()
+            };
+            let read = Identity::decode(&identity.encode(), Path::new("identity")).unwrap();
+            assert_eq!(read, identity);
+        }
     }
 
     #[test]
