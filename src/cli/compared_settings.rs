@@ -17,15 +17,17 @@ pub(crate) fn of(
     let database = &config.host.database;
     let limits = &database.transactions;
     let verifies_clients = http.tls.as_ref().is_some_and(|tls| tls.verifies_clients());
-    let settings: [(&str, &dyn Debug); 19] = [
+    let settings: [(&str, &dyn Debug); 21] = [
         (
             "-archive-keep",
             &config.stores.archive_options.retention.period,
         ),
         ("-cdc-config", &config.webhook.is_some()),
         ("-database-domain", &http.database_domain),
+        ("-double-quoted-strings", &http.double_quoted_strings),
         ("-extensions-path", &database.extensions.names()),
-        ("-fk", &database.foreign_keys),
+        ("-fk", &(database.foreign_keys == Some(true))),
+        ("-fk=false", &(database.foreign_keys == Some(false))),
         ("-http-allow-origin", &http.allow_origin),
         ("-http-cert", &http.tls.is_some()),
         ("-http-max-response", &database.result_bytes_max),

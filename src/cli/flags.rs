@@ -188,9 +188,11 @@ pub(crate) struct ServeFlags {
     /// The archive, automatic backups and automatic restore.
     #[command(flatten)]
     pub(crate) stores: StoreFlags,
-    /// Enforce foreign key constraints.
-    #[arg(long)]
-    pub(crate) fk: bool,
+    /// Whether rqlite's API enforces foreign keys. By default it does, except in a database from
+    /// before version 0.7, which keeps its setting.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+        value_parser = wallaby_client::switch, value_name = "BOOL")]
+    pub(crate) fk: Option<bool>,
     /// Comma-separated SQLite extensions to load: files, directories, or .zip and .tar.gz archives.
     /// Must be the same on every node.
     #[arg(long, value_name = "LIST", value_delimiter = ',',

@@ -100,6 +100,7 @@ impl HttpConfig {
                 database_domain: flags.database_domain,
                 header_timeout: flags.http_header_timeout,
                 idle_timeout: flags.http_idle_timeout,
+                double_quoted_strings: flags.double_quoted_strings,
                 libsql_double_quoted_strings: flags.libsql_double_quoted_strings,
                 libsql_extended_codes: flags.libsql_extended_codes,
                 libsql_timeout: flags.libsql_timeout,

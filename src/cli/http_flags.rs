@@ -78,6 +78,10 @@ pub(crate) struct HttpFlags {
     /// too, which can destroy data in a migration.
     #[arg(long)]
     pub(crate) libsql_double_quoted_strings: bool,
+    /// Treat every unknown name in double quotes as a string on rqlite's API, as rqlite does. A
+    /// mistyped column then matches every row or none.
+    #[arg(long)]
+    pub(crate) double_quoted_strings: bool,
     /// Log SQL requests slower than this, with the start of their SQL but no values; 0s
     /// disables the slow query log.
     #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = parse_duration)]

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 
 /// The flags that admit a node, protect its API, or decide what a request does. None of their
 /// values is a secret. The backup flags are in `backup_settings`.
-const NAMES: [&str; 32] = [
+const NAMES: [&str; 33] = [
     "auth",
     "cluster-key",
     "database-domain",
     "database-replicas",
+    "double-quoted-strings",
     "extensions-path",
     "fk",
     "http-allow-origin",

@@ -66,13 +66,16 @@ mod tests {
     #[test]
     fn last_value_of_a_switch_counts() {
         for (given, expected) in [
-            ("serve --fk=1 --node-id=true", "serve --fk --node-id=true"),
-            ("serve --fk --fk=false --json=F", "serve"),
-            ("serve --fk=false --fk", "serve --fk"),
+            ("status --wait=1 --host=true", "status --wait --host=true"),
+            ("status --wait --wait=false --json=F", "status"),
+            ("status --wait=false --wait", "status --wait"),
             ("serve --rejoin=false", "serve --rejoin=false"),
             ("database delete a --yes=false", "database delete a"),
             ("mount a -- b --json=0", "mount a -- b --json=0"),
-            ("serve --fk=no", r#"--fk takes true or false, not "no""#),
+            (
+                "status --json=no",
+                r#"--json takes true or false, not "no""#,
+            ),
         ] {
             assert_eq!(resolved(given), expected);
         }

@@ -180,6 +180,7 @@ fn read(node: &TestDatabase) -> Reply {
         queue_max: 1,
         secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
+        last_commit: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
         statistics: Arc::default(),

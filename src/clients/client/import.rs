@@ -15,7 +15,7 @@ use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
 use crate::extraction;
 use crate::output::{print_json, print_line};
-use crate::transfer;
+use crate::{switch, transfer};
 
 /// The flags of `wallaby import`.
 #[derive(clap::Args)]
@@ -29,8 +29,29 @@ pub struct ImportFlags {
     /// Load only these tables (comma-separated). Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub tables: Option<Vec<String>>,
+    /// Whether foreign keys are enforced.
+    #[command(flatten)]
+    pub foreign_keys: ForeignKeysFlag,
     /// SQLite database file or SQL dump to load, optionally compressed with gzip.
     pub file: PathBuf,
+}
+
+/// The flag `--foreign-keys`, of the commands that load SQL or tables.
+#[derive(clap::Args)]
+pub struct ForeignKeysFlag {
+    /// Enforce foreign keys while SQL or tables are loaded. With false, nothing cascades, and rows
+    /// without a parent are only reported.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_value = "true",
+        default_missing_value = "true", value_parser = switch, value_name = "BOOL")]
+    foreign_keys: bool,
+}
+
+impl ForeignKeysFlag {
+    /// Makes loads independent of `--fk`, which concerns only the clients of rqlite's API.
+    pub(crate) fn apply(&self, cluster: &mut Cluster) {
+        let value = if self.foreign_keys { "true" } else { "false" };
+        cluster.add_header("x-wallaby-foreign-keys", value);
+    }
 }
 
 /// Loads the file, and prints the outcome.
@@ -43,6 +64,7 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     let file = &flags.file;
     check(file)?;
     let mut cluster = Cluster::new(&flags.cluster)?;
+    flags.foreign_keys.apply(&mut cluster);
     let tables = flags.tables.as_deref();
     if flags.replace {
         guard_default(&mut cluster, &flags.cluster, tables)?;

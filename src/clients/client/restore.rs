@@ -54,6 +54,9 @@ pub struct RestoreOptions {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["to", "list"])]
     pub tables: Option<Vec<String>>,
+    /// Whether foreign keys are enforced.
+    #[command(flatten)]
+    pub foreign_keys: import::ForeignKeysFlag,
     /// Write the archived state to this file, or to restored.db in this directory, instead of
     /// overwriting the live database.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["to", "list", "tables"])]
@@ -140,6 +143,7 @@ fn restore(
         return Err(UsageError::MissingTarget.into());
     }
     let (mut cluster, tables) = (connect(connection, database)?, flags.tables.as_deref());
+    flags.foreign_keys.apply(&mut cluster);
     if flags.yes {
         import::guard_default(&mut cluster, connection, tables)?;
     }
@@ -164,7 +168,7 @@ fn restore(
     }
     let mut loaded = loaded?;
     if flags.tables.is_none() {
-        Setting::on_in(&restored).try_for_each(|setting| setting.turn_on(&cluster))?;
+        restore_capture(&cluster, &restored)?;
     }
     // The temporary file is about to be deleted.
     loaded["file"] = Value::Null;
@@ -186,6 +190,7 @@ fn restore_backup(
         return Err(UsageError::ArchiveOnly(file.to_owned()).into());
     }
     let (mut cluster, tables) = (Cluster::new(connection)?, flags.tables.as_deref());
+    flags.foreign_keys.apply(&mut cluster);
     if flags.yes {
         import::guard_default(&mut cluster, connection, tables)?;
     }
@@ -240,9 +245,9 @@ fn download(
         output
     };
     let restored = restore_to_file(tree, timeline, target, file)?;
-    for Setting { name, command, .. } in Setting::on_in(&restored) {
+    if restored.settings.capture_index.is_some() {
         print_line(format_args!(
-            "{name} was on; after loading this file, run `{command}`"
+            "{CAPTURE} was on; after loading this file, run `{ENABLE_CAPTURE}`"
         ));
     }
     let file = file.display().to_string();
@@ -295,59 +300,31 @@ fn restore_to_file(
     Ok(restored)
 }
 
-/// A replicated setting that an archive has, and a database file lacks.
-struct Setting {
-    name: &'static str,
-    command: &'static str,
-    status_key: &'static str,
-    path: &'static str,
-    statements: &'static [&'static str],
-}
+const CAPTURE: &str = "Change data capture";
+const ENABLE_CAPTURE: &str = "wallaby changes enable";
 
-impl Setting {
-    fn on_in(restored: &Restored) -> impl Iterator<Item = Self> + use<> {
-        let settings = restored.settings;
-        let foreign_keys = (settings.foreign_keys == Some(true)).then_some(Self {
-            name: "Foreign key enforcement",
-            command: "curl HOST/db/execute --json '[\"PRAGMA foreign_keys=ON\"]'",
-            status_key: "store.db_conf.fk_constraints",
-            path: "/db/execute",
-            statements: &["PRAGMA foreign_keys=ON"],
-        });
-        let capture = settings.capture_index.map(|_| Self {
-            name: "Change data capture",
-            command: "wallaby changes enable",
-            status_key: "changes.enabled",
-            path: "/db/changes/enable",
-            statements: &[],
-        });
-        foreign_keys.into_iter().chain(capture)
+/// Turns change data capture on if it was on in the archive. A database file lacks that setting.
+fn restore_capture(cluster: &Cluster, restored: &Restored) -> Result<(), ClientError> {
+    // The user needs no further permission if the setting is known to be on.
+    let is_on = || cluster.json("/status?key=changes.enabled");
+    if restored.settings.capture_index.is_none() || is_on().is_ok_and(|is_on| is_on == true) {
+        return Ok(());
     }
-
-    fn turn_on(&self, cluster: &Cluster) -> Result<(), ClientError> {
-        // The user needs no further permission if the setting is known to be on.
-        let status = cluster.json(&format!("/status?key={}", self.status_key));
-        if status.is_ok_and(|is_on| is_on == true) {
-            return Ok(());
-        }
-        let name = self.name;
-        let command = self.command;
-        let cause = match cluster.post_idempotent(self.path, &json!(self.statements)) {
-            Ok(reply) => reply["error"].as_str().map(str::to_owned),
-            Err(error) => Some(error.to_string()),
-        };
-        if let Some(cause) = cause {
-            return Err(ClientError::SettingNotRestored {
-                name,
-                cause,
-                command,
-            });
-        }
-        print_line(format_args!(
-            "{name} is on, as it was in the archived state"
-        ));
-        Ok(())
+    let cause = match cluster.post_idempotent("/db/changes/enable", &json!([])) {
+        Ok(reply) => reply["error"].as_str().map(str::to_owned),
+        Err(error) => Some(error.to_string()),
+    };
+    if let Some(cause) = cause {
+        return Err(ClientError::SettingNotRestored {
+            name: CAPTURE,
+            cause,
+            command: ENABLE_CAPTURE,
+        });
     }
+    print_line(format_args!(
+        "{CAPTURE} is on, as it was in the archived state"
+    ));
+    Ok(())
 }
 
 /// Lists one timeline, or all that have not expired. Problems are warnings here; `verify` fails.

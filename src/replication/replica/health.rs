@@ -9,8 +9,8 @@
 
 mod backup_flags;
 pub(crate) mod backups;
-mod dangling_keys;
 mod failure_rate;
+mod foreign_keys;
 mod local;
 mod memory;
 mod mounts;

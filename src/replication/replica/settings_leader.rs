@@ -1,9 +1,6 @@
 //! Changes the replicated settings on the leader, for clients and for the flags of the members.
 //!
-//! `--cdc-config` on any member enables change data capture. `--fk` turns foreign key enforcement
-//! back on, but `PRAGMA foreign_keys=OFF` lasts as long as any voter that was running at the time
-//! still runs. A failover in the middle of a schema migration therefore does not enable cascading
-//! deletes, while a full or rolling restart does restore the flag.
+//! `--cdc-config` on any member enables change data capture.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +84,7 @@ impl SettingsLeader {
             }
         }
         match request {
-            SettingsRequest::Report => {}
+            SettingsRequest::Report | SettingsRequest::RestoreForeignKeys => {}
             SettingsRequest::FinalizeUpgrade => self.finalize_upgrade(timeout).await?,
             SettingsRequest::AdoptClusterVersion => self.adopt_cluster_version().await?,
             SettingsRequest::Identity(archived) => {
@@ -104,7 +101,6 @@ impl SettingsLeader {
             SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
             SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
-            SettingsRequest::RestoreForeignKeys => self.restore_foreign_keys().await?,
             SettingsRequest::CreateSecret => {
                 let mut secret = SessionSecret([0; 32]);
                 getrandom::fill(&mut secret.0)
@@ -121,40 +117,24 @@ impl SettingsLeader {
     }
 
     /// Brings the settings in line with this node's flags. The leader calls this before each write,
-    /// so that the first write after a restart is already captured and checked.
+    /// so that the first write after a restart is already captured.
     pub(crate) async fn apply_flags(&self) -> Result<(), LeaderError> {
-        let starts_webhook = self.awaits_webhook();
-        if !starts_webhook && !self.awaits_foreign_keys() {
+        if !self.awaits_webhook() {
             return Ok(());
         }
         // Boxed, to keep the future of every write small.
-        let applied = Box::pin(async {
-            if starts_webhook {
-                self.commit(Change::StartWebhook, WRITE_TIMEOUT).await?;
-            }
-            self.restore_foreign_keys().await
-        });
+        let applied = Box::pin(self.commit(Change::StartWebhook, WRITE_TIMEOUT));
         // Regardless of that outcome, the client's own write has not started.
         applied.await.map_err(|error| match error {
             LeaderError::NotLeader => error,
             LeaderError::Rejected(error) => {
-                let flag = if starts_webhook {
-                    "--cdc-config"
-                } else {
-                    "--fk"
-                };
-                RequestError::NotCommitted(format!("applying {flag} failed: {error}")).into()
+                RequestError::NotCommitted(format!("applying --cdc-config failed: {error}")).into()
             }
         })
     }
 
     pub(crate) fn awaits_webhook(&self) -> bool {
         self.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
-    }
-
-    /// Whether this node was started with `--fk` after enforcement was turned off.
-    pub(crate) fn awaits_foreign_keys(&self) -> bool {
-        self.settings.contradicts_flag() && !self.settings.has_seen_pragma()
     }
 
     /// Commits a change with an empty write, unless it is in effect.
@@ -224,27 +204,6 @@ impl SettingsLeader {
         self.commit(Change::DisableCapture, timeout).await
     }
 
-    /// Restores `--fk` if a majority of the voters responds, and none of those predates the pragma.
-    async fn restore_foreign_keys(&self) -> Result<(), LeaderError> {
-        let change = Change::RestoreForeignKeys(self.settings.get().foreign_keys_time);
-        if !self.awaits_foreign_keys() {
-            return Ok(());
-        }
-        let members = self.consensus.known_members();
-        let voters = members.iter().filter(|member| member.voter);
-        let reports = join_all(voters.map(|voter| self.report_of(voter))).await;
-        let have_restarted = 2 * reports.iter().flatten().count() > reports.len()
-            && !reports
-                .iter()
-                .flatten()
-                .any(|report| report.has_seen_pragma);
-        if have_restarted {
-            self.commit(change, WRITE_TIMEOUT).await
-        } else {
-            Ok(())
-        }
-    }
-
     /// Checks that every member responds, and runs this release. Works on any node.
     pub(crate) async fn check_upgraded(&self) -> Result<(), RequestError> {
         let reason = if let Some(name) = self.ask_others(SettingsRequest::Report).await {
@@ -304,7 +263,7 @@ impl SettingsLeader {
     fn own_report(&self) -> SettingsReply {
         SettingsReply {
             has_webhook: self.options.changes.has_webhook,
-            has_seen_pragma: self.settings.has_seen_pragma(),
+            reserved: false,
             session_secret: None,
         }
     }

@@ -126,8 +126,8 @@ pub struct DatabaseConfig {
     pub recovery: Option<Recovery>,
     /// The page size if this node creates the database. Only tests choose another one.
     pub page_size: PageSize,
-    /// Whether foreign keys are enforced, until a client sets that for the cluster.
-    pub foreign_keys: bool,
+    /// Whether rqlite's API enforces foreign keys. By default, the database's setting decides.
+    pub foreign_keys: Option<bool>,
     /// The memory from which the database derives every limit that has no option of its own.
     pub memory: MemoryLimit,
     /// How long to wait for another process to release the database file.
@@ -246,7 +246,7 @@ impl DatabaseConfig {
             initializer: None,
             recovery: None,
             page_size: PageSize::DEFAULT,
-            foreign_keys: false,
+            foreign_keys: None,
             memory,
             open_timeout: Duration::from_secs(10),
             reopen_backoff_max: Duration::from_secs(30),

@@ -245,6 +245,10 @@ pub struct LoadOptions {
     /// Whether the database, or the selected tables, are replaced. By default a SQLite file and
     /// selected tables replace what exists, and SQL text is added to it.
     pub replace: Option<bool>,
+    /// Whether the load starts with foreign keys on. By default it does if rqlite's API enforces
+    /// them. The encoding of the options omits this field.
+    #[serde(skip)]
+    pub foreign_keys: Option<bool>,
 }
 
 #[cfg(test)]

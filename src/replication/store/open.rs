@@ -178,8 +178,18 @@ impl Store {
             counters: Arc::clone(&env.counters),
             options: Arc::clone(&env.options),
             database_options: database_options(&env.options),
-            writer_options: writer_options(&env.options, &from.settings, &resources),
-            readers_options: readers_options(&env.options, &from.settings, &resources),
+            writer_options: writer_options(
+                &env.options,
+                &from.settings,
+                &applied_state,
+                &resources,
+            ),
+            readers_options: readers_options(
+                &env.options,
+                &from.settings,
+                &applied_state,
+                &resources,
+            ),
         };
         let start =
             move || WriterHandle::start(setup, jobs, from.lock, from.hashes, from.corrupted);
@@ -214,10 +224,12 @@ fn database_options(options: &DatabaseConfig) -> DatabaseOptions {
 fn writer_options(
     options: &DatabaseConfig,
     settings: &SettingsStore,
+    applied_state: &AppliedStateTracker,
     resources: &StoreResources,
 ) -> WriterOptions {
     WriterOptions {
         foreign_keys: Arc::clone(&settings.foreign_keys),
+        last_commit: Arc::clone(&applied_state.last_commit),
         secure_delete: Arc::clone(&settings.secure_delete),
         limits: sql_limits(options),
         extensions: options.extensions.clone(),
@@ -230,10 +242,12 @@ fn writer_options(
 fn readers_options(
     options: &DatabaseConfig,
     settings: &SettingsStore,
+    applied_state: &AppliedStateTracker,
     resources: &StoreResources,
 ) -> ReadersOptions {
     ReadersOptions {
         foreign_keys: Arc::clone(&settings.foreign_keys),
+        last_commit: Arc::clone(&applied_state.last_commit),
         secure_delete: Arc::clone(&settings.secure_delete),
         threads: resources.readers.clone(),
         path: options.data_dir.join(StartLock::FILE_NAME),

@@ -32,17 +32,13 @@ use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::error::{Error, REBUILD};
 use wallaby_sql::{Capture, CaptureLimits, SecureDelete};
 use wallaby_wal::{
-    CatalogLocation, ClusterId, ClusterVersion, CommitTime, Delta, Departures, MountLease,
-    RestoredFrom, SessionSecret, Settings, VersionVector,
+    CatalogLocation, ClusterId, ClusterVersion, Delta, Departures, MountLease, RestoredFrom,
+    SessionSecret, Settings, VersionVector,
 };
 
 /// A change to the settings.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Change {
-    /// A client's `PRAGMA foreign_keys`.
-    ForeignKeys(bool, CommitTime),
-    /// Restores `--fk`, unless a client has set the pragma again since this time.
-    RestoreForeignKeys(CommitTime),
     /// Starts change data capture, unless it is running.
     EnableCapture,
     /// Keeps the webhook's position, so that its receiver later learns of the gap.
@@ -70,11 +66,11 @@ pub enum Change {
     Identity(ClusterId, Option<ClusterId>),
     /// Records or forgets the ID of the mounted application.
     MountFile(Option<u64>),
-    /// Data is loaded. What was on in its archive is turned on, and nothing is turned off. The
-    /// lease of the mounts gets a new epoch, which fences and restarts the holder's command.
+    /// Data is loaded. What was on in its archive is turned on. The lease of the mounts gets a new
+    /// epoch, which fences and restarts the holder's command.
     Load {
-        /// Whether to turn foreign key enforcement on.
-        foreign_keys: bool,
+        /// Whether the archived database enforced foreign keys. Its applications rely on either.
+        foreign_keys: Option<bool>,
         /// The value for `PRAGMA secure_delete`, if that is off.
         secure_delete: u8,
         /// Whether to start change data capture.
@@ -93,9 +89,10 @@ pub enum Change {
 impl Change {
     /// The change for a load, with the settings of the archive that it comes from, if any.
     pub fn load(archived: Option<Settings>) -> Self {
+        let foreign_keys = archived.map(|settings| settings.foreign_keys == Some(true));
         let archived = archived.unwrap_or_default();
         Self::Load {
-            foreign_keys: archived.foreign_keys == Some(true),
+            foreign_keys,
             secure_delete: archived.secure_delete,
             capture: archived.capture_index.is_some(),
             catalog: archived.catalog,
@@ -108,12 +105,6 @@ impl Change {
     fn applied_to(self, mut settings: Settings) -> Settings {
         let start = |index: Option<u64>| index.or(Some(Settings::THIS_ENTRY));
         match self {
-            Self::ForeignKeys(is_on, time) => {
-                settings.foreign_keys = Some(is_on);
-                settings.foreign_keys_time = time;
-            }
-            Self::RestoreForeignKeys(time) if time != settings.foreign_keys_time => {}
-            Self::RestoreForeignKeys(_) => settings.foreign_keys = Some(true),
             Self::EnableCapture => settings.capture_index = start(settings.capture_index),
             Self::DisableCapture => settings.capture_index = None,
             Self::StartWebhook => {
@@ -162,7 +153,7 @@ impl Change {
                 }
                 settings.created_by = None;
                 settings.awaits_restore = false;
-                settings.foreign_keys = foreign_keys.then_some(true).or(settings.foreign_keys);
+                settings.foreign_keys = foreign_keys.or(settings.foreign_keys);
                 settings.capture_index = start(settings.capture_index)
                     .filter(|_| capture)
                     .or(settings.capture_index);
@@ -178,7 +169,7 @@ pub struct SettingsStore {
     pub clock: Arc<CommitClock>,
     /// The capture of the write connection.
     pub(crate) capture: Arc<Capture>,
-    /// Whether the SQL connections enforce foreign keys.
+    /// Whether the requests of rqlite's API start with foreign keys on.
     pub foreign_keys: Arc<AtomicBool>,
     pub(crate) secure_delete: Arc<SecureDelete>,
     committed: watch::Sender<Settings>,
@@ -190,19 +181,7 @@ pub struct SettingsStore {
     saved: Mutex<Vec<u8>>,
     dir: PathBuf,
     /// The value of `--fk`.
-    foreign_keys_flag: bool,
-    /// The next replica of this process takes this over, because reopening is not a restart.
-    pub history: Mutex<PragmaHistory>,
-}
-
-/// Tells whether `PRAGMA foreign_keys` was set while this process was running.
-#[derive(Clone, Copy)]
-pub struct PragmaHistory {
-    started: CommitTime,
-    /// The time of the last pragma before the start, which a wrong clock may put after it.
-    earlier_pragma: CommitTime,
-    /// Whether this process has executed `PRAGMA foreign_keys=OFF`, which may yet commit.
-    has_turned_off: bool,
+    foreign_keys_flag: Option<bool>,
 }
 
 /// Withdraws a change when it is dropped, so that a failed request has no effect later.
@@ -240,7 +219,7 @@ impl SettingsStore {
         let store = Self {
             clock: Arc::default(),
             capture: Arc::new(Capture::new(dir.clone(), limits)),
-            foreign_keys: Arc::new(stored.foreign_keys.unwrap_or(options.foreign_keys).into()),
+            foreign_keys: Arc::new(enforces_foreign_keys(options.foreign_keys, &stored).into()),
             secure_delete: Arc::default(),
             committed: watch::Sender::default(),
             version_vector: Mutex::new(version_vector),
@@ -250,11 +229,6 @@ impl SettingsStore {
             saved: Mutex::default(),
             dir: dir.clone(),
             foreign_keys_flag: options.foreign_keys,
-            history: Mutex::new(PragmaHistory {
-                started: CommitClock::default().now(),
-                earlier_pragma: stored.foreign_keys_time,
-                has_turned_off: false,
-            }),
         };
         store.capture.set_enabled(stored.capture_index.is_some());
         store.install(0, stored);
@@ -303,6 +277,10 @@ impl SettingsStore {
         let changes = proposed.iter().chain(&own);
         let mut next = changes.fold(committed, |settings, change| change.applied_to(settings));
         next.secure_delete = self.secure_delete.requested().unwrap_or(next.secure_delete);
+        // The flag converts an older database for good, and with it the archive.
+        if self.foreign_keys_flag == Some(true) {
+            next.foreign_keys = Some(true);
+        }
         if next != committed {
             // Deltas are archived, so only the one that creates the secret carries it.
             let session_secret = next
@@ -317,34 +295,14 @@ impl SettingsStore {
         next != committed
     }
 
-    /// The change for a `PRAGMA foreign_keys` that this node has executed. A pragma that changes
-    /// nothing is replicated once per process, for [`Self::has_seen_pragma`].
-    pub(crate) fn pragma(&self, is_on: bool) -> Option<Change> {
-        self.history.lock().has_turned_off |= !is_on;
-        let is_known = self.get().foreign_keys == Some(is_on) && self.is_pragma_recent();
-        (!is_known).then(|| Change::ForeignKeys(is_on, self.clock.now()))
-    }
-
-    /// Whether foreign keys are enforced.
+    /// Whether rqlite's API enforces foreign keys.
     pub fn enforces_foreign_keys(&self) -> bool {
         self.foreign_keys.load(Ordering::Acquire)
     }
 
-    /// Whether a client has turned enforcement off although this node has `--fk`.
-    pub fn contradicts_flag(&self) -> bool {
-        self.foreign_keys_flag && !self.enforces_foreign_keys()
-    }
-
-    /// Whether a client set `PRAGMA foreign_keys` while this process was running.
-    pub fn has_seen_pragma(&self) -> bool {
-        let has_turned_off = self.history.lock().has_turned_off;
-        has_turned_off || self.is_pragma_recent()
-    }
-
-    fn is_pragma_recent(&self) -> bool {
-        let time = self.get().foreign_keys_time;
-        let history = *self.history.lock();
-        time >= history.started && time != history.earlier_pragma
+    /// Whether it does not, only because an earlier release has created the database.
+    pub fn has_legacy_foreign_keys(&self) -> bool {
+        self.foreign_keys_flag.is_none() && !self.enforces_foreign_keys()
     }
 
     /// Applies the delta at `index`, which the fence has accepted.
@@ -389,11 +347,8 @@ impl SettingsStore {
             return;
         }
         *replaced = (index, old);
-        let is_on = settings.foreign_keys.unwrap_or(self.foreign_keys_flag);
-        if self.foreign_keys.swap(is_on, Ordering::AcqRel) != is_on {
-            let value = if is_on { "ON" } else { "OFF" };
-            tracing::info!(index, "PRAGMA foreign_keys is now {value} for all clients");
-        }
+        let is_on = enforces_foreign_keys(self.foreign_keys_flag, &settings);
+        self.foreign_keys.store(is_on, Ordering::Release);
         self.secure_delete.publish(settings.secure_delete);
         let is_enabled = settings.capture_index.is_some();
         if self.capture.is_enabled() != is_enabled {
@@ -434,6 +389,11 @@ impl SettingsStore {
         let stored = disk_call(DiskTarget::Checkpoint, || read(&self.dir.join(FILE)));
         matches!(stored, Ok(Some(_)))
     }
+}
+
+/// Whether rqlite's API enforces foreign keys, given the value of `--fk`.
+fn enforces_foreign_keys(flag: Option<bool>, settings: &Settings) -> bool {
+    flag.or(settings.foreign_keys) == Some(true)
 }
 
 /// Fails if the file in `dir` is corrupt, or is missing although a checkpoint record follows it.

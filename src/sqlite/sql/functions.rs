@@ -8,6 +8,7 @@
 
 pub(crate) mod builtins;
 mod cost;
+pub(crate) mod data_version;
 pub(crate) mod extensions;
 pub(crate) mod like;
 mod regexp;

@@ -58,7 +58,7 @@ pub use functions::vector::{Vector, VectorError};
 pub use guard::cancellation::{CancelOnDrop, CancelToken};
 pub use guard::denial::WRITES_BLOCKED;
 pub use guard::limits::Limits;
-pub use guard::pragmas::{assignment as pragma_assignment, is_connection_pragma};
+pub use guard::pragmas::assignment as pragma_assignment;
 pub use guard::watchdog::{self, STACK_BYTES};
 pub use load::build::build;
 pub use load::integrity::{IntegrityError, check_integrity, query_file};
@@ -93,8 +93,11 @@ pub use statement::secure_delete::SecureDelete;
 pub use statement::temporary::set_temp_directory;
 pub use statistics::{StatementTotals, Statistics, StatisticsBudget};
 pub use text::normalize::{normalize, normalize_invalid};
+pub use text::quotes::Quotes;
 pub use text::splitter::split_statements;
 pub use text::syntax::{SyntaxChecker, SyntaxError};
 pub use text::tokens::{Token, Tokens, split_at_semicolons};
 pub use values::{Parameter, RequestKind, Statement, Value};
-pub use writer::{BatchResult, Import, Member, SetupError, SqlCommit, Writer, WriterOptions};
+pub use writer::{
+    BatchResult, Import, ImportContent, Member, SetupError, SqlCommit, Writer, WriterOptions,
+};

@@ -24,6 +24,7 @@ use crate::session::control::{BeginMode, Boundary};
 use crate::session::progress::{SessionState, Stop};
 use crate::session::replay::{Replay, ReplayMode};
 use crate::session::step::{Step, StepResult, StepStatus};
+use crate::text::quotes::Quotes;
 use crate::text::tokens::{self, Keyword, Tokens};
 use crate::values::{RequestKind, Statement};
 
@@ -61,7 +62,7 @@ pub enum Program {
 }
 
 /// A request under rqlite's rules: no text has a condition, a text may have several statements, and
-/// the change counters and `PRAGMA foreign_keys` belong to the write connection.
+/// the change counters and pragmas end with the request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RqliteProgram {
     /// The texts with their parameters, in order.
@@ -74,8 +75,8 @@ pub struct RqliteProgram {
     pub statement_timeout: Option<Duration>,
     /// Whether a result column that refers directly to a table column is named `table.column`.
     pub qualify_columns: bool,
-    /// Whether an unknown name in double quotes is an error, and not a string.
-    pub has_strict_quotes: bool,
+    /// Where an unknown name in double quotes is a string.
+    pub quotes: Quotes,
 }
 
 /// The steps of a session's request that have not run yet, and the state that they start from.
@@ -172,13 +173,6 @@ impl Program {
         }
     }
 
-    /// Whether the program contains an assignment to `PRAGMA foreign_keys`.
-    #[must_use]
-    pub fn sets_foreign_keys(&self) -> bool {
-        self.statements()
-            .any(|statement| tokens::sets_foreign_keys(&statement.sql))
-    }
-
     /// Whether the program starts with `case_sensitive_like`.
     #[must_use]
     pub fn is_case_sensitive(&self) -> bool {
@@ -239,7 +233,7 @@ impl RqliteProgram {
             transaction: false,
             statement_timeout: None,
             qualify_columns: false,
-            has_strict_quotes: false,
+            quotes: Quotes::default(),
         }
     }
 
@@ -264,6 +258,15 @@ impl RqliteProgram {
                 .iter()
                 .any(|word| token.is_word(word))
         })
+    }
+
+    /// Whether the program has a pragma or reads a change counter, and so would affect or see other
+    /// programs if they were joined into one.
+    #[must_use]
+    pub fn uses_request_state(&self) -> bool {
+        const WORDS: [&str; 4] = ["PRAGMA", "changes", "last_insert_rowid", "total_changes"];
+        let mut tokens = self.texts().flat_map(Tokens::new);
+        tokens.any(|token| WORDS.iter().any(|word| token.is_word(word)))
     }
 
     /// Whether the program needs a batch of its own, because it contains a VACUUM, which cannot run

@@ -25,7 +25,7 @@ use wallaby_pages::{catch_callback_panic, resume_callback_panic};
 use crate::functions::Delegate;
 use crate::results::packed_rows::ValueRef;
 use crate::values::Value;
-pub(crate) use callbacks::install;
+pub(crate) use callbacks::{guard_of, install};
 pub(crate) use capture::{start_capture, stop_capture};
 pub(crate) use full_text::install_snippet;
 pub(crate) use table_function::{Scan, TableFunction, plan_arguments, take_arguments};

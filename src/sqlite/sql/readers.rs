@@ -20,7 +20,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use crate::functions::extensions::Extensions;
@@ -51,6 +51,8 @@ pub struct ReadersOptions {
     pub queue_max: usize,
     /// Whether foreign keys are enforced. Readers use this only to report `PRAGMA foreign_keys`.
     pub foreign_keys: Arc<AtomicBool>,
+    /// The index of the last commit, which is the value of `PRAGMA data_version`.
+    pub last_commit: Arc<AtomicU64>,
     /// The value of `PRAGMA secure_delete`.
     pub secure_delete: Arc<SecureDelete>,
     /// The resource limits for client SQL.

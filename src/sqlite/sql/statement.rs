@@ -9,6 +9,7 @@ mod capture;
 pub(crate) mod client_transaction;
 pub(crate) mod control;
 pub(crate) mod counters;
+mod foreign_keys;
 pub(crate) mod inspection;
 pub(crate) mod parameters;
 pub(crate) mod protection;
@@ -18,6 +19,7 @@ pub(crate) mod secure_delete;
 pub(crate) mod settings;
 pub(crate) mod suspension;
 pub(crate) mod temporary;
+mod text;
 mod transactions;
 mod vacuum;
 
@@ -34,6 +36,7 @@ use self::protection::ProtectionUpdater;
 use self::schema_check::SchemaCheck;
 use crate::changes::tracker::Tracker;
 use crate::failure::{Failure, MANY_STATEMENTS, NO_STATEMENT, explain_full};
+use crate::functions::data_version;
 use crate::functions::vector::index::VectorIndex;
 use crate::guard::authorizer::{Guard, Mode};
 use crate::guard::cancellation::CancelToken;
@@ -48,23 +51,18 @@ use crate::results::result_rows::RowFormat;
 use crate::results::result_space::ResultSpace;
 use crate::schema::alter_column::AlterColumn;
 use crate::session::control::BeginMode;
-use crate::statement::cache::{Entry, StatementCache};
+use crate::statement::cache::StatementCache;
 use crate::statement::client_transaction::ClientTransaction;
 use crate::statement::control::{Control, ParsedSchema};
 use crate::statement::counters::{ChangeCounters, CounterTracker};
 use crate::statement::settings::Settings;
 use crate::statistics::meter::{Meter, Running};
+use crate::text::quotes::{self, Quotes};
 use crate::text::tokens::{self, Keyword};
 use crate::values::{RequestKind, Statement};
 
 /// The replacement for `PRAGMA database_list`, which hides the server's file path from clients.
 const DATABASES: &CStr = c"SELECT 0 AS seq, 'main' AS name, '' AS file";
-
-/// SQLite has no code for this error. Its advice would turn a mistyped column into a string.
-pub(crate) const SQLITE_QUOTES_HINT: &str = "should this be a string literal in single-quotes?";
-pub(crate) const QUOTES_HINT: &str = "is the column's name mistyped? A string needs single quotes. \
-    If the SQL cannot be changed, allow double-quoted strings in the shell (.dbconfig dqs on), in \
-    the console, or for libSQL's clients (--libsql-double-quoted-strings)";
 
 /// The options under which a text runs.
 #[derive(Clone, Copy, Debug)]
@@ -77,8 +75,8 @@ pub(crate) struct Scope {
     pub(crate) is_transaction: bool,
     /// Whether the request has no statement to which its pragmas could apply.
     pub(crate) has_only_assignments: bool,
-    /// Whether an unknown name in double quotes is an error, and not a string.
-    pub(crate) has_strict_quotes: bool,
+    /// Where an unknown name in double quotes is a string.
+    pub(crate) quotes: Quotes,
     /// Whether a VACUUM outside a transaction of the client stops the text: see [`TextPosition`].
     pub(crate) stops_at_vacuum: bool,
     /// The number of leading statements to run. The rerun of a batch skips the others.
@@ -134,8 +132,6 @@ pub(crate) struct Executor {
     pub(crate) statements_kept: Option<usize>,
     /// Where the last text has stopped, if at a VACUUM.
     pub(crate) stopped_at: Option<TextPosition>,
-    /// Whether the last text has failed, and thereby ended a transaction of the client.
-    pub(crate) has_lost_transaction: bool,
     pub(crate) may_abort: MayAbort,
 }
 
@@ -190,7 +186,6 @@ impl Executor {
             was_read: false,
             statements_kept: None,
             stopped_at: None,
-            has_lost_transaction: false,
             may_abort: MayAbort::Never,
         })
     }
@@ -279,7 +274,7 @@ impl Executor {
 
     /// Fails if the current schema makes it unsafe to run the statement.
     pub(crate) fn admit(&self, prepared: &Prepared) -> Result<(), Failure> {
-        self.protection.admit(prepared, self.settings.foreign_keys)
+        self.protection.admit(prepared)
     }
 
     /// Returns whether `sql` contains a pragma that causes the whole request to be rejected. Cached
@@ -304,20 +299,18 @@ impl Executor {
             self.in_batch = !connection.is_autocommit();
         }
         self.statements_kept = (!is_open).then_some(0);
-        self.transaction.begin_text();
         self.meter.running = Running::default();
         self.stopped_at = None;
-        self.has_lost_transaction = false;
         let result = self
             .settings
-            .set_strict_quotes(connection, scope.has_strict_quotes)
+            .set_strict_quotes(connection, scope.quotes == Quotes::Strict)
             .and_then(|()| {
                 linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
             })
-            .and_then(|()| self.run_text(connection, statement, scope, space));
+            .and_then(|()| self.run_text(connection, statement, scope, space))
+            .map_err(|failure| self.end_failed_text(connection, scope, failure));
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
-            self.has_lost_transaction |= self.has_open_transaction();
             self.transaction.forget();
         }
         self.guard.stop();
@@ -373,182 +366,10 @@ impl Executor {
             .to_owned();
         } else if kind == RequestKind::Query && failure.code & 0xff == ffi::SQLITE_READONLY {
             failure.message = Denial::WriteInQuery.to_string();
-        } else if let Some(cause) = failure.message.strip_suffix(SQLITE_QUOTES_HINT) {
-            failure.message = format!("{cause}{QUOTES_HINT}");
+        } else if let Some(message) = quotes::explain(&failure.message) {
+            failure.message = message;
         }
         failure
-    }
-
-    fn run_text(
-        &mut self,
-        connection: &Connection,
-        statement: &Statement,
-        scope: Scope,
-        space: &mut ResultSpace,
-    ) -> Result<StatementResult, Failure> {
-        // Reading the schema can abort the batch, which a skipped text must not do again.
-        if scope.statements_max > 0 {
-            self.update_protection(connection)?;
-        }
-        let cached = (scope.statements_max > 0 && self.may_use_cache())
-            .then(|| self.cache.take(&statement.sql));
-        let result = if let Some((sql, mut entry)) = cached.flatten() {
-            entry.shape = self.meter.reuse(&sql, entry.shape);
-            let single = SubStatement {
-                keyword: entry.keyword,
-                is_last: true,
-                first_parameter: 0,
-                is_protected: scope.is_transaction || self.has_open_transaction(),
-                is_cached: true,
-                value_limit: entry.value_limit,
-                checks_integrity: false,
-            };
-            let text = (statement, scope);
-            let result = self.run_metered(connection, &mut entry.prepared, single, text, space);
-            if entry.prepared.is_suspended() {
-                self.suspended = Some((entry.prepared, entry.value_limit));
-            } else if !self.is_limit_outdated {
-                self.cache.put(sql, entry);
-            }
-            result
-        } else {
-            self.guard.columns.lock().clear();
-            self.run_each(connection, statement, scope, space)
-        };
-        if result.is_err() {
-            if self.is_aborted(connection) {
-                self.undone = Some(self.counters.current());
-            }
-            let was_open = self.has_open_transaction();
-            let control = &mut self.control;
-            let counters = &mut self.counters;
-            self.transaction
-                .abandon_text(connection, control, counters)?;
-            self.has_lost_transaction = was_open && !self.has_open_transaction();
-        }
-        result
-    }
-
-    fn run_each(
-        &mut self,
-        connection: &Connection,
-        statement: &Statement,
-        scope: Scope,
-        space: &mut ResultSpace,
-    ) -> Result<StatementResult, Failure> {
-        let sql = statement.sql.as_str();
-        let terminated = terminate(sql)?;
-        let mut output = StatementResult::Written {
-            last_insert_id: 0,
-            rows_affected: 0,
-        };
-        let mut offset = 0;
-        let mut first_parameter = 0;
-        let mut count = 0;
-        while offset < sql.len() && count < scope.statements_max {
-            let keyword = tokens::keyword(sql.get(offset..).unwrap_or_default());
-            if keyword == Keyword::Vacuum && scope.stops_at_vacuum && !self.has_open_transaction() {
-                self.stopped_at = Some(TextPosition {
-                    offset,
-                    first_parameter,
-                });
-                break;
-            }
-            if let Some(alter) = alter_column(keyword, sql, offset) {
-                offset += alter.sql.len();
-                let is_last = tokens::is_blank(&sql[offset..]);
-                self.begin_sub_statement(scope, is_last, count)?;
-                alteration::run(self, connection, &alter, scope)?;
-                (count, output) = (count + 1, self.written());
-                continue;
-            }
-            if scope.has_only_assignments {
-                pragmas::check_lasts(sql.get(offset..).unwrap_or_default())?;
-            }
-            let mode = prepare_mode(keyword, scope.kind);
-            let (prepared, end) = self.compile(connection, &terminated, offset, (keyword, mode))?;
-            let (is_first, own_sql) = (offset == 0, sql.get(offset..end).unwrap_or_default());
-            offset = end.max(offset + 1);
-            let is_last = tokens::is_blank(sql.get(end..).unwrap_or_default());
-            if is_last {
-                self.meter.compiled(sql, &self.guard.columns.lock());
-            }
-            let single = SubStatement {
-                is_last,
-                first_parameter,
-                ..self.compiled(connection, keyword, own_sql, scope)?
-            };
-            self.begin_sub_statement(scope, is_last || prepared.is_none(), count)?;
-            self.apply_compiled_pragma(connection, scope)?;
-            let Some(mut prepared) = prepared else {
-                continue;
-            };
-            count += 1;
-            if keyword.is_control() {
-                self.run_control(connection, keyword, scope)?;
-                output = self.written();
-                continue;
-            }
-            first_parameter += prepared.parameter_count();
-            let text = (statement, scope);
-            output = self.run_metered(connection, &mut prepared, single, text, space)?;
-            if self.is_aborted(connection) {
-                return Err(rolled_back());
-            }
-            if keyword == Keyword::Pragma {
-                vacuum::check_auto_vacuum(connection, &prepared.sql())?;
-            }
-            if prepared.is_suspended() {
-                self.suspended = Some((prepared, single.value_limit));
-            } else if is_first && is_last {
-                self.remember(sql, prepared, single);
-            }
-        }
-        Ok(output)
-    }
-
-    /// Describes the statement `sql`, which has just been compiled, as if it were a whole text.
-    fn compiled(
-        &self,
-        connection: &Connection,
-        keyword: Keyword,
-        sql: &str,
-        scope: Scope,
-    ) -> Result<SubStatement, Failure> {
-        Ok(SubStatement {
-            keyword,
-            is_last: true,
-            first_parameter: 0,
-            is_protected: scope.is_transaction || self.has_open_transaction(),
-            is_cached: false,
-            checks_integrity: self.guard.checks_integrity(),
-            value_limit: ValueLimit::decide(connection, &self.guard, sql, keyword)?,
-        })
-    }
-
-    /// `count_changes` adds a result column to each write. A cached statement reports its old
-    /// columns until it has run, so requests with that pragma bypass the cache.
-    fn may_use_cache(&self) -> bool {
-        !self.guard.flags().changed.contains(Flags::COUNT_CHANGES)
-    }
-
-    /// Caches the only statement of a text, unless it must be compiled each time.
-    fn remember(&mut self, sql: &str, prepared: Prepared, single: SubStatement) {
-        let is_reusable = single.keyword.is_cacheable()
-            && self.may_use_cache()
-            && !single.value_limit.is_lowered()
-            && !self.is_limit_outdated
-            && !single.checks_integrity
-            && !prepared.is_explain();
-        if is_reusable {
-            let entry = Entry {
-                keyword: single.keyword,
-                prepared,
-                shape: self.meter.running.shape.clone(),
-                value_limit: single.value_limit,
-            };
-            self.cache.put(sql.to_owned(), entry);
-        }
     }
 
     /// As in SQLite, a setting takes effect when its pragma is compiled.
@@ -558,7 +379,7 @@ impl Executor {
         scope: Scope,
     ) -> Result<(), Failure> {
         if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
-            let is_open = scope.is_transaction || self.has_open_transaction();
+            let is_open = self.has_open_transaction();
             self.settings.apply(connection, pragma, is_open)?;
         }
         if let Some(is_sensitive) = self.guard.take_like_pragma() {
@@ -578,28 +399,19 @@ impl Executor {
         text: (&Statement, Scope),
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
-        let result = self.run_tracked(connection, prepared, single, text, space);
+        let (statement, scope) = text;
+        let mut run =
+            |executor: &mut Self| executor.run_tracked(connection, prepared, single, text, space);
+        let result = if scope.rows.is_session() {
+            run(self)
+        } else {
+            self.with_request_counters(connection, (single.keyword, &statement.sql), run)
+        };
         let is_change = single.keyword.may_change_rows() && !self.was_read;
         let changed = is_change.then(|| self.counters.current().rows_affected);
         self.meter
             .count(prepared.take_scan_steps(), result.as_ref().ok(), changed);
         result
-    }
-
-    /// Admits the statement that follows `count` others of its text.
-    fn begin_sub_statement(
-        &mut self,
-        scope: Scope,
-        is_last: bool,
-        count: usize,
-    ) -> Result<(), Failure> {
-        if scope.rows.is_session() && !is_last {
-            return Err(many_statements());
-        }
-        if !self.has_open_transaction() {
-            self.statements_kept = Some(count);
-        }
-        Ok(())
     }
 
     /// Compiles a statement, or the one that runs in its place.
@@ -630,6 +442,10 @@ impl Executor {
             let text = String::from_utf8_lossy(&sql.to_bytes()[offset..*end]);
             if self.guard.has_ignored_database_list() {
                 *prepared = Prepared::new(connection, DATABASES, 0)?.0;
+            } else if pragmas::parse(&text)
+                .is_some_and(|it| it == ("data_version".to_owned(), None))
+            {
+                *prepared = Prepared::new(connection, data_version::QUERY, 0)?.0;
             } else if let Some(text) = pragmas::optimize_all_tables(&text) {
                 *prepared = Prepared::new(connection, &terminate(&text)?, 0)?.0;
             }
@@ -676,29 +492,8 @@ impl Executor {
         }
         self.guard.has_written.fetch_or(!is_read, Ordering::Relaxed);
         let rows = row_format(prepared, single, scope, is_read);
-        match atomicity::run(
-            self,
-            connection,
-            prepared,
-            single,
-            (statement, scope),
-            rows,
-            space,
-        )? {
-            StatementResult::Written { .. } => Ok(self.written()),
-            output => Ok(output),
-        }
-    }
-
-    fn written(&self) -> StatementResult {
-        let ChangeCounters {
-            last_insert_id,
-            rows_affected,
-        } = self.counters.current();
-        StatementResult::Written {
-            last_insert_id,
-            rows_affected,
-        }
+        let text = (statement, scope);
+        atomicity::run(self, connection, prepared, single, text, rows, space)
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod long_literals;
 pub(crate) mod normalize;
+pub(crate) mod quotes;
 pub(crate) mod splitter;
 pub(crate) mod syntax;
 pub(crate) mod tokens;

@@ -17,6 +17,7 @@
 //! A cancelled request is not started, or is interrupted and omitted entirely. Once a request has
 //! run, it is uncancellable, so a late cancellation does not cause a rerun.
 
+mod failed_transaction;
 mod import;
 mod interactive;
 mod request;
@@ -25,7 +26,7 @@ mod standalone;
 mod steps;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
@@ -36,8 +37,8 @@ use crate::changes::recorder::Capture;
 use crate::changes::tracker::Tracker;
 use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::functions;
-use crate::functions::builtins;
 use crate::functions::extensions::Extensions;
+use crate::functions::{builtins, data_version};
 use crate::guard::authorizer::{Guard, Mode};
 use crate::guard::cancellation::{CancelToken, Transition};
 use crate::guard::limits::Limits;
@@ -52,7 +53,8 @@ use crate::statement::temporary::{self, Loss};
 use crate::statement::{Executor, MayAbort, Scope};
 use crate::statistics::Statistics;
 use crate::values::RequestKind;
-pub use import::Import;
+use failed_transaction::FailedTransaction;
+pub use import::{Import, ImportContent};
 use request::{Parts, RequestRun};
 use skips::{Skip, Skips};
 
@@ -61,6 +63,8 @@ use skips::{Skip, Skips};
 pub struct WriterOptions {
     /// Whether foreign keys are enforced. Read at the start of each request.
     pub foreign_keys: Arc<AtomicBool>,
+    /// The index of the last commit, which is the value of `PRAGMA data_version`.
+    pub last_commit: Arc<AtomicU64>,
     /// The value of `PRAGMA secure_delete`.
     pub secure_delete: Arc<SecureDelete>,
     /// The resource limits for client SQL.
@@ -79,6 +83,7 @@ impl Default for WriterOptions {
     fn default() -> Self {
         Self {
             foreign_keys: Arc::default(),
+            last_commit: Arc::default(),
             secure_delete: Arc::default(),
             limits: Limits::default(),
             extensions: Extensions::default(),
@@ -148,8 +153,8 @@ pub enum SqlCommit {
     },
 }
 
-/// Receives the replies of a batch and its last effective `PRAGMA foreign_keys`.
-type BeforeCommit<'a> = &'a dyn Fn(&[Reply], Option<bool>);
+/// Receives the replies of a batch.
+type BeforeCommit<'a> = &'a dyn Fn(&[Reply]);
 
 /// One request of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -193,7 +198,7 @@ impl SqlBatch<'_> {
     }
 }
 
-/// Runs batches on one connection, and holds its change counters and prepared statements.
+/// Runs batches on one connection, and holds its prepared statements.
 ///
 /// The writer must stay on the thread that uses the connection. It must be dropped first, because
 /// SQLite does not close a connection that still has prepared statements.
@@ -204,7 +209,6 @@ pub struct Writer {
     batch_time_max: Duration,
     ran_out_of_space: bool,
     expects_space: bool,
-    foreign_keys_requested: Option<bool>,
     /// Set while a request runs alone. Its temporary objects outlast each of its transactions.
     parts: Option<Parts>,
 }
@@ -269,6 +273,7 @@ impl Writer {
         }
         executor.tracker = Tracker::new(&options.capture);
         executor.settings.secure_delete_set = Arc::clone(&options.secure_delete);
+        executor.settings.last_commit = Arc::clone(&options.last_commit);
         executor.meter.statistics = Arc::clone(&options.statistics);
         executor.meter.is_writer = true;
         Ok(Self {
@@ -277,7 +282,6 @@ impl Writer {
             batch_time_max: options.batch_time_max,
             ran_out_of_space: false,
             expects_space: false,
-            foreign_keys_requested: None,
             parts: None,
         })
     }
@@ -330,13 +334,6 @@ impl Writer {
         self.executor.control.schema_log.take()
     }
 
-    /// The last effective `PRAGMA foreign_keys` of the last run. The caller replicates it, and
-    /// stores it in [`WriterOptions::foreign_keys`].
-    #[must_use]
-    pub const fn foreign_keys_requested(&self) -> Option<bool> {
-        self.foreign_keys_requested
-    }
-
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time
     /// budget is used up, before a request that must run alone, after one that leaves something
     /// on the connection, such as a temporary object, or before the request that causes a second
@@ -346,7 +343,7 @@ impl Writer {
             .iter()
             .map(|program| Member::new(program, None))
             .collect();
-        self.run_cancellable(connection, &members, &|_, _| {})
+        self.run_cancellable(connection, &members, &|_| {})
     }
 
     /// Like [`Self::run`], with cancellation. The reply to a cancelled request is an error.
@@ -362,7 +359,6 @@ impl Writer {
             requests,
             before_commit,
         };
-        self.foreign_keys_requested = None;
         let alone = requests
             .iter()
             .position(|request| request.program.runs_alone());
@@ -373,7 +369,6 @@ impl Writer {
         } else {
             self.run_batch(connection, batch.head(alone.unwrap_or(requests.len())))
         };
-        self.executor.settings.foreign_keys_pending = None;
         // This only frees memory early. The next transaction tries again, and reports a failure.
         let _ = self.reset_connection(connection);
         end
@@ -407,10 +402,6 @@ impl Writer {
     ) -> Result<(), SetupError> {
         self.executor.shrink(old)?;
         let mut moved = Self::new(new, options)?;
-        moved
-            .executor
-            .counters
-            .restore(self.executor.counters.current());
         moved.executor.page_check = self.executor.page_check.take();
         moved.expects_space = self.expects_space;
         *self = moved;
@@ -467,10 +458,8 @@ impl Writer {
         let mut aborts = 0;
         loop {
             let attempt = self.attempt(connection, batch, &mut skips);
-            if matches!(attempt, Attempt::Committed(_)) {
-                self.foreign_keys_requested = self.executor.settings.foreign_keys_pending;
-            } else {
-                self.executor.settings.foreign_keys_pending = self.foreign_keys_requested;
+            // A request that runs alone continues with the counters of its earlier parts.
+            if !matches!(attempt, Attempt::Committed(_)) {
                 self.executor.counters.restore(before);
             }
             match attempt {
@@ -545,7 +534,7 @@ impl Writer {
                 attempt
             }
             Ok(replies) => {
-                (batch.before_commit)(&replies, self.executor.settings.foreign_keys_pending);
+                (batch.before_commit)(&replies);
                 let started = Instant::now();
                 let attempt = self.commit(connection, replies);
                 self.executor.meter.share_commit(started.elapsed());
@@ -708,6 +697,7 @@ pub(crate) fn set_up(
     connection.remove_function("fts3_tokenizer", 1)?;
     connection.remove_function("fts3_tokenizer", 2)?;
     functions::install(connection, limits, guard)?;
+    data_version::FUNCTION.install(connection)?;
     let guard = Arc::clone(guard);
     builtins::install(connection, move || guard.interrupts())?;
     Ok(limits.set_all(connection)?)
@@ -747,12 +737,15 @@ pub(crate) fn run_texts(
     let mut space = executor.result_space();
     scope.kind = kind;
     let mut reply = Reply::default();
-    for statement in request
-        .statements
-        .iter()
-        .filter(|statement| !statement.sql.is_empty())
-    {
+    let mut failed = FailedTransaction::new(&request.statements);
+    let texts = request.statements.iter().enumerate();
+    for (index, statement) in texts.filter(|(_, statement)| !statement.sql.is_empty()) {
+        if let Some(outcome) = failed.not_run(index) {
+            reply.outcomes.push(outcome);
+            continue;
+        }
         let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
+        failed.record(index, &outcome);
         reply.outcomes.push(outcome);
         let has_ended = request.transaction && (failure.is_some() || connection.is_autocommit());
         if has_ended || executor.is_cancelled() {
@@ -769,7 +762,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         timeout: request.statement_timeout,
         is_transaction: request.transaction,
         has_only_assignments: request.has_only_assignments(),
-        has_strict_quotes: request.has_strict_quotes,
+        quotes: request.quotes,
         stops_at_vacuum: false,
         statements_max: usize::MAX,
         rows: RowFormat::Rqlite {

@@ -8,7 +8,7 @@
 //! | Tag | Length | Field of [`Settings`] |
 //! |---|---|---|
 //! | 1 | 1 | `foreign_keys`: 0 or 1 |
-//! | 2 | 8 | `foreign_keys_time` |
+//! | 2 | 8 | None; releases up to 0.6 write a time here |
 //! | 3 | 8 | `capture_index` |
 //! | 4 | 8 | `webhook_index` |
 //! | 5 | 32 | `session_secret` |
@@ -41,10 +41,9 @@ use super::position::{ClusterId, CommitTime};
 /// The settings of a database, as of one log entry.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Settings {
-    /// The last `PRAGMA foreign_keys` of a client. Without one, each node follows its `--fk`.
+    /// Whether rqlite's API enforces foreign keys, unless `--fk` says otherwise. Only a database
+    /// that a release before 0.7 has created can lack the field, or have it off.
     pub foreign_keys: Option<bool>,
-    /// When that pragma was executed; zero if unknown.
-    pub foreign_keys_time: CommitTime,
     /// The entry that enabled change data capture. All later commits have their changes.
     pub capture_index: Option<u64>,
     /// The webhook's receiver has everything up to this index. `None` if there is no webhook.
@@ -178,6 +177,7 @@ impl Settings {
     #[must_use]
     pub fn genesis(cluster: ClusterId, awaits_restore: bool) -> Self {
         Self {
+            foreign_keys: Some(true),
             created_by: Some(cluster.fingerprint()),
             awaits_restore,
             ..Self::default()
@@ -202,7 +202,6 @@ impl Settings {
         };
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
-            (2, time(self.foreign_keys_time)),
             (3, number(self.capture_index)),
             (4, number(self.webhook_index)),
             (5, self.session_secret.map(|secret| secret.0.to_vec())),
@@ -249,7 +248,6 @@ impl Settings {
             let id = |id: &[u8]| id.try_into().map(u128::from_le_bytes).or(Err(invalid));
             match (tag, value) {
                 (1, [byte @ (0 | 1)]) => settings.foreign_keys = Some(*byte == 1),
-                (2, _) => settings.foreign_keys_time = CommitTime(number?),
                 (3, _) => settings.capture_index = Some(number?),
                 (4, _) => settings.webhook_index = Some(number?),
                 (5, _) => {

@@ -202,10 +202,10 @@ fn settings_survive_snapshot_rebuild_and_recovery() {
             |it| async move { it.session_secret(WAIT_TIMEOUT).await },
         );
         let secret = cluster.join(secret).unwrap();
-        commit(&cluster, "PRAGMA foreign_keys=ON");
+        commit(&cluster, "PRAGMA secure_delete=ON");
         let expected = settings(&cluster, leader);
         assert_eq!(expected.session_secret.map(|it| it.0), Some(secret));
-        assert!(expected.foreign_keys == Some(true) && expected.capture_index.is_some());
+        assert!(expected.secure_delete == 1 && expected.capture_index.is_some());
         purge(&cluster, leader, 0, end + 2);
         cluster.start_node(behind);
         wait_for_snapshot(&cluster, behind, end);

@@ -326,7 +326,7 @@ fn large_commit_is_exclusive() {
 
 #[test]
 fn setting_is_exclusive() {
-    simulated(|| assert_exclusive("PRAGMA foreign_keys=ON"));
+    simulated(|| assert_exclusive("PRAGMA secure_delete=ON"));
 }
 
 /// A load compares its file with the published database, which must be the latest one.

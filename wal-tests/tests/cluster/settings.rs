@@ -1,4 +1,4 @@
-//! Cluster-wide settings that a client changes with a pragma.
+//! The replicated settings of a new database.
 
 use wal_tests::in_process::{InProcessCluster, WAIT_TIMEOUT};
 use wal_tests::subprocess::simulated;
@@ -25,12 +25,6 @@ fn foreign_keys_setting_survives_failover_and_restart() {
             "CREATE TABLE child(parent REFERENCES parent)",
         ];
         let _ = cluster.commit(leader, &schema);
-        assert!(!is_enforced(&cluster));
-        // This pragma applies to its request only.
-        let _ = cluster.commit(leader, &["PRAGMA request_foreign_keys=ON", "SELECT 1"]);
-        assert!(!is_enforced(&cluster));
-        let follower = (leader + 1) % 3;
-        let _ = cluster.commit(follower, &["PRAGMA foreign_keys=ON"]);
         assert!(is_enforced(&cluster));
         cluster.wait_converged();
         assert!((0..3).all(|node| cluster.status(node).foreign_keys));
@@ -45,7 +39,5 @@ fn foreign_keys_setting_survives_failover_and_restart() {
             cluster.start_node(node);
         }
         assert!(is_enforced(&cluster), "after all nodes crashed");
-        let _ = cluster.commit(cluster.wait_leader(), &["PRAGMA foreign_keys(0);"]);
-        assert!(!is_enforced(&cluster));
     });
 }

@@ -42,6 +42,8 @@ impl Fixture {
             .unwrap();
         let options = WriterOptions {
             foreign_keys: Arc::default(),
+            last_commit: Arc::default(),
+            last_commit: Arc::default(),
             limits,
             ..WriterOptions::default()
         };
@@ -52,6 +54,7 @@ impl Fixture {
             queue_max: 10,
             secure_delete: Arc::default(),
             foreign_keys: Arc::default(),
+            last_commit: Arc::default(),
             limits,
             extensions: Extensions::default(),
             statistics: Arc::default(),

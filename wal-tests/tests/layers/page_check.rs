@@ -56,6 +56,7 @@ fn readers(path: &Path, page_check: Option<&Arc<PageCheck>>) -> Readers {
         queue_max: 10,
         secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
+        last_commit: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
         statistics: Arc::default(),

@@ -28,7 +28,7 @@ fn run(statistics: &Arc<Statistics>, texts: impl IntoIterator<Item = impl Into<S
         .map(|it| Member::new(it, Some(&token)))
         .collect();
     while !members.is_empty() {
-        let result = writer.run_cancellable(&connection, &members, &|_, _| {});
+        let result = writer.run_cancellable(&connection, &members, &|_| {});
         members.drain(..result.replies.len());
     }
 }

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
+use wal_tests::hrana::execute_request;
 use wal_tests::process::run;
 use wal_tests::scratch;
 
@@ -13,7 +14,7 @@ const SCHEMA: &str = "CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALU
     CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1);";
 
 fn start(nodes: usize) -> ProcessCluster {
-    let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &["-fk"]);
+    let mut cluster = ProcessCluster::start(nodes, &Formation::Join, &[]);
     send(&mut cluster, EXECUTE, &[SCHEMA]);
     cluster
 }
@@ -43,96 +44,63 @@ fn is_enforced(cluster: &mut ProcessCluster) -> bool {
     response.contains("FOREIGN KEY constraint failed")
 }
 
-fn wait_warning(cluster: &mut ProcessCluster, expected: bool) {
-    cluster.wait("the health check", |cluster| {
-        let status = cluster.client().json(cluster.address(0), "/status")?;
-        let problems = status["health"]["problems"].to_string();
-        (problems.contains("\"foreign_keys\"") == expected)
-            .then_some(())
-            .ok_or(problems)
-    });
-}
-
 #[test]
-fn pragma_persists_where_rqlite_runs_it_on_the_write_connection() {
+fn pragma_ends_with_its_request() {
     let cluster = &mut start(2);
-    let cases: [(&str, &[&str], bool); 17] = [
-        (EXECUTE, &[OFF], true),
-        (
-            EXECUTE,
-            &["SELECT 1; pragma main.\"FOREIGN_KEYS\"(no); nonsense"],
-            true,
-        ),
-        (EXECUTE, &["PRAGMA foreign_keys=-1"], true),
-        (EXECUTE, &[OFF, "BEGIN", ON, "COMMIT"], true),
-        (EXECUTE, &[OFF, "INSERT OR ROLLBACK INTO p VALUES(1)"], true),
-        (EXECUTE, &[OFF, "VACUUM"], true),
-        (EXECUTE, &["VACUUM; PRAGMA foreign_keys=0"], true),
-        ("/db/execute?queue&wait", &[OFF, "SELECT 1"], true),
-        ("/db/request", &[OFF, "DELETE FROM c WHERE 0"], true),
-        ("/db/request?level=strong", &[OFF], true),
-        (EXECUTE, &[OFF, ON], false),
-        (EXECUTE, &["BEGIN", OFF, "COMMIT"], false),
-        (EXECUTE, &["nonsense; PRAGMA foreign_keys=0"], false),
-        (EXECUTE, &["PRAGMA request_foreign_keys=0"], false),
-        ("/db/execute?transaction", &[OFF], false),
-        ("/db/request", &[OFF], false),
-        ("/db/query?level=strong", &[OFF], false),
+    let cases: [(&str, &[&str], bool); 9] = [
+        (EXECUTE, &[OFF, ORPHAN], true),
+        (EXECUTE, &["pragma main.\"FOREIGN_KEYS\"(no)", ORPHAN], true),
+        (EXECUTE, &[OFF, "BEGIN", ON, ORPHAN, "COMMIT"], true),
+        (EXECUTE, &[OFF, "VACUUM", ORPHAN], true),
+        ("/db/execute?queue&wait", &[OFF, ORPHAN], true),
+        ("/db/execute?transaction", &[OFF, ORPHAN, ON], true),
+        ("/db/request?level=strong", &[OFF, ORPHAN], true),
+        (EXECUTE, &[OFF, ON, ORPHAN], false),
+        (EXECUTE, &["BEGIN", OFF, ORPHAN, "COMMIT"], false),
     ];
-    for (path, statements, persists) in cases {
-        send(cluster, path, statements);
-        assert_eq!(is_enforced(cluster), !persists, "{path} {statements:?}");
-        send(cluster, EXECUTE, &[ON]);
+    for (path, statements, is_off) in cases {
+        let response = send(cluster, path, statements);
+        let is_rejected = response.contains("FOREIGN KEY");
+        assert_eq!(is_rejected, !is_off, "{path} {statements:?} {response}");
+        assert!(is_enforced(cluster), "{path} {statements:?}");
     }
-    post(
-        cluster,
-        "/db/load",
-        &format!("{OFF}; CREATE TABLE loaded(v);"),
-    );
-    assert!(is_enforced(cluster));
-    send(cluster, EXECUTE, &["PRAGMA defer_foreign_keys=ON", OFF]);
-    send(cluster, EXECUTE, &["DROP TABLE p"]);
-    assert!(send(cluster, "/db/query", &["SELECT * FROM c"]).contains("[[1]]"));
 }
 
 #[test]
-fn pragma_applies_to_later_requests_of_the_same_batch() {
-    let flags = ["-fk", "-write-queue-timeout=1m"];
+fn pragma_that_is_lost_at_once_is_an_error() {
+    let cluster = &mut start(1);
+    for path in [EXECUTE, "/db/request", "/db/query"] {
+        assert!(send(cluster, path, &[OFF]).contains("--fk=false"), "{path}");
+        let harmless = send(cluster, path, &[ON, "PRAGMA cache_size=9"]);
+        assert!(!harmless.contains("error"), "{path} {harmless}");
+    }
+    let mut closed = |statements: &[&str]| {
+        let mut requests = Vec::from_iter(statements.iter().map(|sql| execute_request(sql, &[])));
+        requests.push(json!({ "type": "close" }));
+        let body = json!({ "requests": requests });
+        post(cluster, "/v2/pipeline", &body.to_string())
+    };
+    assert!(closed(&[OFF]).contains("libsql_foreign_keys=false"));
+    assert!(closed(&["PRAGMA recursive_triggers=ON"]).contains("would have no effect"));
+    for harmless in [&[ON][..], &["PRAGMA cache_size=9"], &[OFF, ORPHAN]] {
+        assert!(!closed(harmless).contains("error"), "{harmless:?}");
+    }
+}
+
+#[test]
+fn queued_requests_share_no_pragma_and_no_counter() {
+    let flags = ["-write-queue-timeout=1m", "-write-queue-tx"];
     let cluster = &mut ProcessCluster::start(1, &Formation::Join, &flags);
-    let rerun = "INSERT OR ROLLBACK INTO p VALUES(1)";
-    for sql in [SCHEMA, ORPHAN, OFF, rerun, "DROP TABLE p"] {
-        send(cluster, "/db/execute?queue", &[sql]);
+    send(cluster, EXECUTE, &[SCHEMA]);
+    for statements in [
+        &[OFF, "INSERT INTO p VALUES(2)"][..],
+        &[ORPHAN],
+        &["INSERT INTO c VALUES(last_insert_rowid())"],
+    ] {
+        send(cluster, "/db/execute?queue", statements);
     }
     send(cluster, "/db/execute?queue&wait", &[]);
     assert!(send(cluster, "/db/query", &["SELECT * FROM c"]).contains("[[1]]"));
-}
-
-#[test]
-fn override_is_logged_warns_and_ends_when_all_voters_have_restarted() {
-    let cluster = &mut start(3);
-    let restart = |cluster: &mut ProcessCluster, nodes: &[usize]| {
-        nodes.iter().for_each(|node| cluster.kill(*node));
-        nodes.iter().for_each(|node| cluster.start_node(*node));
-        cluster.wait_all_ready();
-    };
-    send(cluster, EXECUTE, &[OFF]);
-    (0..3).for_each(|node| cluster.wait_log(node, "foreign_keys is now OFF"));
-    wait_warning(cluster, true);
-    restart(cluster, &[0]);
-    restart(cluster, &[1]);
-    while cluster.wait_leader() == 2 {
-        post(cluster, "/leader?wait", "{}");
-    }
-    assert!(!is_enforced(cluster), "one voter has not restarted");
-    restart(cluster, &[2]);
-    assert!(is_enforced(cluster), "after a rolling restart");
-    cluster.wait_log(0, "foreign_keys is now ON");
-    wait_warning(cluster, false);
-
-    send(cluster, EXECUTE, &[OFF]);
-    assert!(!is_enforced(cluster));
-    restart(cluster, &[0, 1, 2]);
-    assert!(is_enforced(cluster), "after a full restart");
 }
 
 #[test]
@@ -155,15 +123,11 @@ fn pragma_in_the_shell_applies_to_that_session_only() {
         assert!(is_enforced(cluster));
     }
     assert!(shell(&format!("{OFF} nonsense;")).contains("syntax error"));
-    assert!(!cluster.log_text(0).contains("foreign_keys is now"));
-    send(cluster, EXECUTE, &[OFF]);
-    assert!(shell(&format!("{ON}; BEGIN; {ORPHAN}; COMMIT;")).contains("FOREIGN KEY"));
-    assert!(!is_enforced(cluster));
 }
 
 #[test]
 fn arguments_of_the_shell_behave_as_in_a_session() {
-    for flags in [&[][..], &["-fk"]] {
+    for flags in [&[][..], &["-fk=false"]] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         for (begin, end) in [("", ""), ("BEGIN;", "COMMIT;")] {
             let sql = format!(

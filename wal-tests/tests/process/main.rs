@@ -26,6 +26,7 @@ mod discovery;
 mod disk_faults;
 mod disk_full;
 mod divergence;
+mod entry_points;
 mod extensions;
 mod flags;
 mod foreign_data;

@@ -13,7 +13,8 @@ use crate::forwarding::session::{SessionOperation, SessionReply};
 use wallaby_consensus::peers::wire::WireLogId;
 use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::{Credentials, Permission};
-use wallaby_runtime::peers::call::Call as _;
+use wallaby_runtime::peers::call::{Call as _, Kind, Request};
+use wallaby_runtime::peers::message::{self, DecodeError};
 use wallaby_runtime::request;
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{
@@ -21,14 +22,40 @@ use wallaby_runtime::requests::{
 };
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_sql::{Access, DetachedRows, Program, Reply, RequestKind, RowsLayout};
-use wallaby_transport::{Peer, ProtocolVersion};
+use wallaby_transport::{Peer, Priority, ProtocolVersion};
 
 request!(Forward, Data, ForwardedRequest => ForwardedReply);
-request!(Load, Bulk, LoadStream);
 
 /// Opens a stream on which the data of a load follows. The peer sends one [`ForwardedReply`].
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct LoadStream(pub(crate) ForwardedRequest);
+
+/// Since protocol version 6, [`LoadOptions::foreign_keys`] follows the request.
+impl Request for LoadStream {
+    const KIND: Kind = Kind::Load;
+    const PRIORITY: Priority = Priority::Bulk;
+
+    fn encode(&self, version: ProtocolVersion) -> Vec<u8> {
+        match &self.0.work {
+            _ if version < LOAD_WITH_FOREIGN_KEYS => message::encode(self),
+            Operation::Load { options, .. } => message::encode(&(self, options.foreign_keys)),
+            _ => message::encode(&(self, None::<bool>)),
+        }
+    }
+
+    fn decode(bytes: &[u8], version: ProtocolVersion) -> Result<Self, DecodeError> {
+        if version < LOAD_WITH_FOREIGN_KEYS {
+            return message::decode(bytes);
+        }
+        let (mut stream, foreign_keys): (Self, _) = message::decode(bytes)?;
+        if let Operation::Load { options, .. } = &mut stream.0.work {
+            options.foreign_keys = foreign_keys;
+        }
+        Ok(stream)
+    }
+}
+
+const LOAD_WITH_FOREIGN_KEYS: ProtocolVersion = ProtocolVersion(6);
 
 /// A request forwarded to the leader. It carries the client's credentials, because the leader
 /// authorizes it against its own credential store.
@@ -82,7 +109,7 @@ pub(crate) enum SettingsRequest {
     Capture(bool),
     /// Enable capture for a member that has a webhook.
     StartWebhook,
-    /// Enforce foreign keys again, if the leader has `--fk` and all voters have restarted.
+    /// Has no effect. Only protocol version 5 sends it.
     RestoreForeignKeys,
     /// Return the session secret, creating it if necessary.
     CreateSecret,
@@ -111,8 +138,8 @@ pub struct ArchivedIdentity {
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct SettingsReply {
     pub(crate) has_webhook: bool,
-    /// Whether a client has set `PRAGMA foreign_keys` since the member started.
-    pub(crate) has_seen_pragma: bool,
+    /// Always false. Only protocol version 5 reads it.
+    pub(crate) reserved: bool,
     /// Only if it was requested. The requester may be unable to apply the entry that has it.
     pub(crate) session_secret: Option<[u8; 32]>,
 }

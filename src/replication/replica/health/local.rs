@@ -7,7 +7,7 @@ use super::failure_rate::FailureRate;
 use super::memory::MemoryMonitor;
 use super::mounts;
 use super::write_wait::WriteWait;
-use super::{HealthMonitor, dangling_keys, neighbours, schema_read};
+use super::{HealthMonitor, foreign_keys, neighbours, schema_read};
 use crate::feed::retention::RetainedLog;
 use wallaby_consensus::leadership::slow_disk;
 use wallaby_runtime::config::{DatabaseConfig, HealthScope};
@@ -26,7 +26,7 @@ impl HealthMonitor {
         tokio::join!(
             self.monitor_storage(),
             schema_read::monitor(&self.health, &self.watches, &self.disk_space),
-            dangling_keys::monitor(&self.health, &self.watches, &self.consensus),
+            foreign_keys::monitor(&self.health, &self.watches, &self.consensus, &self.settings),
             self.monitor_requests(),
         );
     }
@@ -226,7 +226,6 @@ fn background_checks(options: &DatabaseConfig, on_leader: bool) -> impl Iterator
             Check::AutoBackup,
             options.backups.auto_backup.value().is_some(),
         ),
-        (Check::ForeignKeys, options.foreign_keys),
         (Check::ChangeCapture, has_webhook),
         (Check::ChangeDelivery, has_webhook),
     ];

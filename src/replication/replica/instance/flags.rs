@@ -10,11 +10,11 @@ use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::requests::{LeaderError, RequestError};
 
 /// Asks the leader to apply this node's flags whenever the settings or the leader change, so that
-/// they take effect on a cluster without writes. Maintains the flags' health checks.
+/// they take effect on a cluster without writes. Maintains the flags' health check.
 pub(crate) async fn follow_flags(replica: Arc<Replica>) {
     let options = &replica.env.options;
     let reported = &replica.env.health.reported;
-    if !options.foreign_keys && !options.changes.has_webhook {
+    if !options.changes.has_webhook {
         return;
     }
     let mut settings = replica.store.settings.watch();
@@ -27,11 +27,6 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
         } else {
             request_webhook_start(&replica).await
         };
-        let restored = if replica.settings_leader.awaits_foreign_keys() {
-            ask_leader(&replica, SettingsRequest::RestoreForeignKeys).await
-        } else {
-            Ok(())
-        };
         let not_captured = match &started {
             Err(LeaderError::Rejected(error @ RequestError::NotCommitted(_))) => {
                 let cause = format!("Changes are not captured despite --cdc-config: {error}.");
@@ -40,19 +35,11 @@ pub(crate) async fn follow_flags(replica: Arc<Replica>) {
             _ => None,
         };
         reported.set(Check::ChangeCapture, not_captured);
-        let not_enforced = replica.store.settings.contradicts_flag().then(|| {
-            Problem::warning(
-                "Foreign keys are not enforced despite --fk: a client ran PRAGMA foreign_keys=OFF.",
-                "Send PRAGMA foreign_keys=ON to /db/execute, or restart all voters with --fk. Then \
-                 run PRAGMA foreign_key_check.",
-            )
-        });
-        reported.set(Check::ForeignKeys, not_enforced);
         // `replica` owns both senders, so neither wait can fail.
         tokio::select! {
             _ = settings.changed() => {}
             _ = leader.changed() => {}
-            () = tokio::time::sleep(RETRY_DELAY), if started.is_err() || restored.is_err() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if started.is_err() => {}
         }
     }
 }

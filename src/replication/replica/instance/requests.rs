@@ -23,9 +23,7 @@ use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::auth::logins::LoginError;
 use wallaby_runtime::requests::active_requests;
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
-use wallaby_runtime::requests::{
-    LeaderError, Level, RequestError, SqlRequest, SqlResponse, WriteSummary,
-};
+use wallaby_runtime::requests::{LeaderError, RequestError, SqlRequest, SqlResponse, WriteSummary};
 use wallaby_runtime::status::counters::NodeCounter;
 use wallaby_sql::{Program, Reply, RequestKind};
 use wallaby_store::write::served;
@@ -86,9 +84,7 @@ impl Replica {
                 .leading()
                 .ok_or(LeaderError::NotLeader)?;
             let deadline = Instant::now() + timeout;
-            // rqlite runs a strong request on its write connection, where the pragma persists.
-            let persists = run.level == Level::Strong && run.program.sets_foreign_keys();
-            is_read = self.reads.is_read_only(&run.program, deadline).await? && !persists;
+            is_read = self.reads.is_read_only(&run.program, deadline).await?;
             timeout = deadline.saturating_duration_since(Instant::now());
         }
         let (reply, raft_index) = if is_read {

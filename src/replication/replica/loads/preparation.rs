@@ -14,7 +14,9 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 use wallaby_runtime::requests::{LoadOptions, RequestError};
-use wallaby_sql::{CancelToken, Extensions, Import, Script, Tables, ValidationError};
+use wallaby_sql::{
+    CancelToken, Extensions, Import, ImportContent, Script, Tables, ValidationError,
+};
 use wallaby_store::data_dir::scratch::{Scratch, check_space, free_bytes};
 use wallaby_store::data_dir::upload::{Content, Upload, failed};
 use wallaby_store::writer_thread::LoadSource;
@@ -25,7 +27,7 @@ pub(crate) struct Preparation {
     pub(crate) upload: Arc<Upload>,
     pub(crate) options: LoadOptions,
     pub(crate) archived: Option<Settings>,
-    /// Whether the cluster enforces foreign keys.
+    /// Whether rqlite's API enforces foreign keys.
     pub(crate) foreign_keys: bool,
     /// Whether the database has no user-defined objects that a load could replace.
     pub(crate) is_empty: bool,
@@ -78,7 +80,9 @@ impl Preparation {
             files.push(file);
             Ok::<_, RequestError>(path)
         };
-        let LoadOptions { tables, replace } = &self.options;
+        let LoadOptions {
+            tables, replace, ..
+        } = &self.options;
         let is_script = self.upload.content()? == Content::Script;
         let may_replace = replace.unwrap_or(!is_script || !tables.is_empty());
         let only_if_empty = !may_replace && tables.is_empty();
@@ -91,7 +95,7 @@ impl Preparation {
         if is_script {
             let script = Script::scan(&path).map_err(validation_error)?;
             if only_if_empty && !script.writes_schema {
-                return Ok((Prepared::Import(Import::Script(script)), notices));
+                return Ok((self.import(ImportContent::Script(script)), notices));
             }
             if only_if_empty && !self.is_empty {
                 return Err(RequestError::InvalidInput(WRITES_SCHEMA.to_owned()));
@@ -102,7 +106,7 @@ impl Preparation {
                 &script,
                 &path,
                 (self.page_bytes, self.bytes_max.min(available)),
-                self.foreign_keys,
+                self.enforces_foreign_keys(),
                 &self.extensions,
                 self.time_max,
                 &self.cancel_token,
@@ -130,8 +134,19 @@ impl Preparation {
         }
         // The foreign keys of these tables are checked against the live database instead.
         let tables = Tables::select(&valid.path, tables, may_replace, &self.extensions);
-        let import = Import::Tables(tables.map_err(validation_error)?);
-        Ok((Prepared::Import(import), valid.notices))
+        let content = ImportContent::Tables(tables.map_err(validation_error)?);
+        Ok((self.import(content), valid.notices))
+    }
+
+    fn enforces_foreign_keys(&self) -> bool {
+        self.options.foreign_keys.unwrap_or(self.foreign_keys)
+    }
+
+    fn import(&self, content: ImportContent) -> Prepared {
+        Prepared::Import(Import {
+            content,
+            foreign_keys: self.enforces_foreign_keys(),
+        })
     }
 }
 

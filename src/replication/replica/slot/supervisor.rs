@@ -130,7 +130,6 @@ async fn reopen(
     publish(Some(Arc::clone(&replica)));
     replica.abandon().await;
     replica.wait_released().await;
-    let history = *replica.store.settings.history.lock();
     let is_planned = replica.env.health.is_reopening_planned();
     drop(replica);
     publish(None);
@@ -158,7 +157,6 @@ async fn reopen(
             recovered => break recovered?,
         }
     };
-    *recovered.settings.history.lock() = history;
     if !is_planned {
         slot.health.incidents.record_reopening(cause);
         slot.resources.counters.count(NodeCounter::Reopenings);

@@ -105,7 +105,7 @@ checks! {
     LogOutput = "log_output",
     /// The wall clock is wrong.
     Clock = "clock",
-    /// Foreign key enforcement contradicts `--fk`.
+    /// An older database has foreign keys, which rqlite's API does not enforce.
     ForeignKeys = "foreign_keys",
     /// A foreign key refers to a table that does not exist.
     DanglingKeys = "dangling_keys",
@@ -324,5 +324,8 @@ pub fn recover_command(lost: &[&str]) -> String {
     }
     let mut lost = lost.to_vec();
     lost.sort_unstable();
-    format!("`wallaby recover --lost {}`", lost.join(","))
+    format!(
+        "`wallaby recover --lost {}`",
+        wallaby_api::remedy::quote_list(lost)
+    )
 }

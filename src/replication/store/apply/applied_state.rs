@@ -30,6 +30,10 @@ impl AppliedPositions {
     pub fn index(&self) -> u64 {
         self.applied.map_or(0, |position| position.index)
     }
+
+    fn data_index(&self) -> u64 {
+        self.data.map_or(0, |position| position.index)
+    }
 }
 
 /// Shares the applied state between the apply task, the writer thread and tasks that wait for an
@@ -37,6 +41,8 @@ impl AppliedPositions {
 pub struct AppliedStateTracker {
     /// The timestamp of the last commit.
     pub clock: Arc<CommitClock>,
+    /// The index of the last commit whose pages are visible, for `PRAGMA data_version`.
+    pub(crate) last_commit: Arc<AtomicU64>,
     state: Mutex<AppliedLogState>,
     positions: watch::Sender<AppliedPositions>,
     /// Unix time of the last advance in nanoseconds; 0 before the first.
@@ -95,6 +101,7 @@ impl AppliedStateTracker {
         };
         Self {
             clock,
+            last_commit: Arc::new(positions.data_index().into()),
             state: Mutex::new(AppliedLogState::new(fence, membership)),
             positions: watch::Sender::new(positions),
             advanced_ns: AtomicU64::new(0),
@@ -115,6 +122,8 @@ impl AppliedStateTracker {
             applied: state.fence.last_applied,
             data: state.fence.last_data,
         };
+        self.last_commit
+            .store(positions.data_index(), Ordering::Release);
         drop(state);
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let now = u64::try_from(now).unwrap_or(u64::MAX);

@@ -24,7 +24,7 @@ use wallaby_pages::{CorruptPage, FullReason, SubmitError, Tenant, Wait};
 use wallaby_runtime::auth::audit::AuditKind;
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, RequestError};
-use wallaby_sql::{BatchResult, Import, Member, Program, Reply, SqlCommit};
+use wallaby_sql::{BatchResult, Import, ImportContent, Member, Program, Reply, SqlCommit};
 
 /// The result of one attempt to run a transaction. `Err` means that it read a corrupt page before
 /// it proposed anything, so it can safely run again once the page is repaired.
@@ -167,7 +167,7 @@ impl<'a> BatchRunner<'a> {
             gate_state.allow_cancellation(requests[0].waiter.cancel_token.clone());
         }
         let is_set = Cell::new(false);
-        let annotate = |replies: &[Reply], foreign_keys: Option<bool>| {
+        let annotate = |replies: &[Reply]| {
             let cached = requests.iter().zip(replies);
             let cached = cached.map(|(request, reply)| {
                 let is_transaction =
@@ -175,9 +175,7 @@ impl<'a> BatchRunner<'a> {
                 (request.waiter.key, is_transaction, reply)
             });
             let mut metadata = self.reply_cache.batch_metadata(cached);
-            let settings = self.settings;
-            let pragma = foreign_keys.and_then(|is_on| settings.pragma(is_on));
-            is_set.set(settings.annotate(&mut metadata, pragma));
+            is_set.set(self.settings.annotate(&mut metadata, None));
             gate_state.annotate(metadata);
             if !is_stepwise {
                 gate_state.allow_pending(is_set.get());
@@ -194,7 +192,7 @@ impl<'a> BatchRunner<'a> {
         if is_stepwise || gate_state.has_metadata() {
             // After a failed COMMIT the metadata still reports the rolled-back requests as
             // successful. A stepwise request has no metadata yet.
-            annotate(&end.replies, writer.foreign_keys_requested());
+            annotate(&end.replies);
         }
         if (is_set.get() || requests.iter().any(has_lasting_key))
             && end.sql_commit == SqlCommit::Done
@@ -316,9 +314,9 @@ impl<'a> BatchRunner<'a> {
         }
         let corruption = open.database.take_corruption();
         let proposals = audit::close_batch(gate_state, open, |_| client);
-        let action = match import {
-            Import::Script(_) => "run an SQL script",
-            Import::Tables(_) => "load tables",
+        let action = match import.content {
+            ImportContent::Script(_) => "run an SQL script",
+            ImportContent::Tables(_) => "load tables",
         };
         audit::record(client, AuditKind::Load, action, &proposals);
         judge(end, proposals, corruption, open.writer.ran_out_of_space())

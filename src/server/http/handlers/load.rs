@@ -51,7 +51,10 @@ pub(crate) async fn handle(
     }
     let parsed = idempotency_key::from_headers(request.headers())
         .map_err(|error| error.to_string())
-        .and_then(|key| Ok((key, options(parameters).map_err(|error| error.to_string())?)));
+        .and_then(|key| {
+            let options = options(parameters, request.headers());
+            Ok((key, options.map_err(|error| error.to_string())?))
+        });
     let (raw_key, options) = match parsed {
         Ok(parsed) => parsed,
         Err(message) => {
@@ -169,15 +172,27 @@ fn timeout(parameters: &Parameters, upload: &Upload) -> Duration {
 enum OptionsError {
     #[error("`tables` is empty; list the tables to load, or omit it to replace the whole database")]
     EmptyTables,
+    #[error("the header X-Wallaby-Foreign-Keys must be true or false")]
+    InvalidForeignKeys,
 }
 
-fn options(parameters: &Parameters) -> Result<LoadOptions, OptionsError> {
+fn options(parameters: &Parameters, headers: &HeaderMap) -> Result<LoadOptions, OptionsError> {
     let tables = parameters.tables();
     if parameters.text("tables").is_some() && tables.is_empty() {
         return Err(OptionsError::EmptyTables);
     }
     let replace = parameters.switch("replace");
-    Ok(LoadOptions { tables, replace })
+    // Release 0.6 would reject an unknown parameter, and so a newer `wallaby import`.
+    let foreign_keys = match headers.get("x-wallaby-foreign-keys") {
+        None => None,
+        Some(value) if value == "true" || value == "false" => Some(value == "true"),
+        Some(_) => return Err(OptionsError::InvalidForeignKeys),
+    };
+    Ok(LoadOptions {
+        tables,
+        replace,
+        foreign_keys,
+    })
 }
 
 /// Sends JSON as `text/plain`. rqlite sets no content type here, and Go sniffs JSON as text.

@@ -288,7 +288,11 @@ impl Worker {
                 }
                 // A request with a key may be a retry, so it must not be merged with others.
                 let is_new = batch.iter().all(|queued| queued.key.is_none());
-                if is_new && batch.len() > 1 {
+                let can_merge = |queued: &Queued| {
+                    queued.request.quotes == batch[0].request.quotes
+                        && !queued.request.uses_request_state()
+                };
+                if is_new && batch.len() > 1 && batch.iter().all(can_merge) {
                     batch = self.send_as_transaction(batch).await;
                 }
             }
@@ -342,7 +346,7 @@ impl Worker {
         let combined = RqliteProgram {
             transaction: true,
             statement_timeout: batch[0].request.statement_timeout,
-            has_strict_quotes: batch.iter().any(|queued| queued.request.has_strict_quotes),
+            quotes: batch[0].request.quotes,
             ..RqliteProgram::new(RequestKind::Execute, statements.cloned())
         };
         let key = self.database.generate_key(&combined);

@@ -20,7 +20,7 @@ use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{Level, RequestError, SqlRequest, SqlResponse};
 use wallaby_runtime::status::counters::Counters;
 use wallaby_runtime::tasks::blocking::blocking;
-use wallaby_sql::{ErrorCode, RequestKind, RqliteProgram, Statement};
+use wallaby_sql::{ErrorCode, Quotes, RequestKind, RqliteProgram, Statement};
 
 use crate::encoding::request::{self, ParseError};
 use crate::encoding::response::{self, Envelope, Format};
@@ -82,7 +82,7 @@ pub(crate) async fn handle(
         transaction: parameters.flag("transaction"),
         statement_timeout: parameters.statement_timeout,
         qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
-        has_strict_quotes: parameters.has_strict_quotes().unwrap_or(false),
+        quotes: quotes(server, &parameters),
         ..RqliteProgram::new(kind, statements)
     };
     if is_queued(kind, &parameters) {
@@ -291,6 +291,15 @@ async fn statements(
             Ok((Vec::new(), None, lease))
         }
         Err(error) => Err(bad_request(error.to_string())),
+    }
+}
+
+/// The rule for double quotes. The request's parameter overrides the node's flag.
+fn quotes(server: &Server, parameters: &Parameters) -> Quotes {
+    match parameters.has_strict_quotes() {
+        Some(true) => Quotes::Strict,
+        None if !server.options.double_quoted_strings => Quotes::Checked,
+        Some(false) | None => Quotes::Lenient,
     }
 }
 

@@ -1,13 +1,44 @@
-//! Reports the mishaps of migration tools that the tools themselves do not print.
+//! Fails the pragmas that a client loses with its stream, and reports the mishaps of migration tools
+//! that the tools themselves do not print.
 
 use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
 use wallaby_runtime::auth::client::Client;
 use wallaby_runtime::status::events::EventKind;
-use wallaby_sql::{SessionState, Step, StepOutcome, StepResult};
+use wallaby_sql::{SessionState, Step, StepError, StepOutcome, StepResult};
 
 const LOST_PRAGMA: &str = "PRAGMA foreign_keys=OFF had no effect, because the client closed its \
     stream; migrate with a user or token that has libsql_foreign_keys=false";
 const CHANGES_MAX: usize = 1000;
+
+/// The pragmas of a request that closes its stream before any statement could use them, each with
+/// the position of its step.
+pub(super) struct LostPragmas(Vec<(usize, StepError)>);
+
+impl LostPragmas {
+    /// The stream has the state `before`, and the client's next one will start with `first`.
+    pub(super) fn find(steps: &[Step], before: SessionState, first: SessionState) -> Self {
+        if !steps.iter().all(Step::is_assignment) {
+            return Self(Vec::new());
+        }
+        let lost = |(position, step): (usize, &Step)| {
+            Some((
+                position,
+                step.lost_pragma(before).and(step.lost_pragma(first))?,
+            ))
+        };
+        Self(steps.iter().enumerate().filter_map(lost).collect())
+    }
+
+    pub(super) fn fail(self, results: &mut [StepResult]) {
+        for (position, error) in self.0 {
+            if let Some(result) = results.get_mut(position)
+                && matches!(result.outcome, StepOutcome::Executed(_))
+            {
+                result.outcome = StepOutcome::Failed(error);
+            }
+        }
+    }
+}
 
 /// What has to be known of a request after its steps have run.
 pub(super) struct MigrationWatch {

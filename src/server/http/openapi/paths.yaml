@@ -162,6 +162,8 @@ paths:
       security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
       parameters:
         - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/level'
+        - $ref: '#/components/parameters/Idempotency-Key'
         - $ref: '#/components/parameters/X-Request-Id'
       requestBody: {$ref: '#/components/requestBodies/Pipeline'}
       responses:
@@ -175,6 +177,8 @@ paths:
       security: [bearer: [query], bearer: [execute], basic: [query], basic: [execute], {}]
       parameters:
         - $ref: '#/components/parameters/timeout'
+        - $ref: '#/components/parameters/level'
+        - $ref: '#/components/parameters/Idempotency-Key'
         - $ref: '#/components/parameters/X-Request-Id'
       requestBody: {$ref: '#/components/requestBodies/Pipeline'}
       responses:
@@ -336,6 +340,8 @@ paths:
           description: "Set by `wallaby restore`: the identity by which mounts know the data."}
         - {name: X-Wallaby-Implicit, in: header, schema: {type: string},
           description: "Set by `wallaby import`: reject the default database if there are others."}
+        - {name: X-Wallaby-Foreign-Keys, in: header, schema: {enum: ['true', 'false']},
+          description: "Whether the load starts with foreign keys on; by default as on this API."}
         - $ref: '#/components/parameters/timeout'
         - $ref: '#/components/parameters/timings'
         - $ref: '#/components/parameters/pretty'

@@ -36,6 +36,8 @@ pub struct HttpOptions {
     pub idle_timeout: Duration,
     /// Whether libSQL's clients may write strings in double quotes.
     pub libsql_double_quoted_strings: bool,
+    /// The same for every statement on rqlite's API.
+    pub double_quoted_strings: bool,
     /// Whether libSQL's clients get SQLite's extended code for a failed constraint.
     pub libsql_extended_codes: bool,
     /// The timeout of a libSQL request that has no `timeout` parameter.
@@ -76,6 +78,7 @@ impl Default for HttpOptions {
             header_timeout: Duration::from_secs(5),
             idle_timeout: Duration::from_secs(120),
             libsql_double_quoted_strings: false,
+            double_quoted_strings: false,
             libsql_extended_codes: false,
             libsql_timeout: Duration::from_secs(30),
             otlp: None,

@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::ffi::c_int;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -27,7 +27,7 @@ use crate::guard::schema_timer::SchemaTimer;
 use crate::guard::shadow_protection::Protection;
 use crate::guard::time_slices::{self, SLICE};
 use crate::guard::watchdog::{self, DEPRIORITIZE_AFTER, ThreadRole, Watch};
-use crate::statement::counters::{Changes, SessionChanges};
+use crate::statement::counters::{Changes, NO_ROWID, SessionChanges};
 use crate::statistics::meter::ColumnNames;
 
 /// The privileges with which the connection currently runs statements.
@@ -101,8 +101,12 @@ pub(crate) struct Guard {
     foreign_keys_pragma: Mutex<Option<ForeignKeysPragma>>,
     like_pragma: Mutex<Option<bool>>,
     flags: Mutex<FlagPragmas>,
-    /// Set while a statement of a session runs.
+    /// Set while a statement of a client runs.
     session_changes: Mutex<Option<SessionChanges>>,
+    /// The last rowid of the request's earlier statements, on rqlite's API.
+    pub(crate) earlier_rowid: AtomicI64,
+    /// The value of `PRAGMA data_version`.
+    pub(crate) data_version: AtomicU64,
     /// Whether a statement may have written since the flag was cleared.
     pub(crate) has_written: AtomicBool,
     /// Whether a statement may have created a temporary object since the flag was cleared.
@@ -155,6 +159,8 @@ impl Guard {
             like_pragma: Mutex::new(None),
             flags: Mutex::default(),
             session_changes: Mutex::default(),
+            earlier_rowid: AtomicI64::new(NO_ROWID),
+            data_version: AtomicU64::new(0),
             has_written: AtomicBool::new(false),
             has_used_temp: AtomicBool::new(false),
             has_changed_statistics: AtomicBool::new(false),
@@ -324,6 +330,13 @@ impl Guard {
     pub(crate) fn visible_changes(&self, connection: Changes) -> Changes {
         let session = *self.session_changes.lock();
         session.map_or(connection, |session| session.translate(connection))
+    }
+
+    /// Returns the last rowid that the running statement sees, given the connection's.
+    pub(crate) fn visible_rowid(&self, connection: i64) -> Result<i64, Denial> {
+        let rowids = [connection, self.earlier_rowid.load(Ordering::Relaxed)];
+        let rowid = rowids.into_iter().find(|rowid| *rowid != NO_ROWID);
+        rowid.ok_or(Denial::NoRowid)
     }
 
     /// Returns whether the last compiled statement is an ignored `PRAGMA database_list`.

@@ -12,6 +12,11 @@ pub(crate) enum Denial {
     /// Uses SQLite's message for disabled extension loading.
     #[error("not authorized")]
     LoadExtension,
+    #[error(
+        "last_insert_rowid() has no value, because this request has not inserted a row yet; send \
+         it in one request with the INSERT, or use the last_insert_id of that response"
+    )]
+    NoRowid,
     #[error("not authorized: PRAGMA {name}={value}: {reason}")]
     Pragma {
         name: &'static str,
@@ -36,6 +41,13 @@ pub(crate) enum Denial {
          it together with the statements that need it"
     )]
     UnusedPragma(String),
+    /// Holds the value that the pragma assigns.
+    #[error(
+        "PRAGMA foreign_keys would have no effect, because it lasts only until the end of its \
+         request; send it together with the statements that need it, or start all nodes with \
+         --fk={0}"
+    )]
+    UnusedForeignKeys(bool),
     #[error("not authorized: VACUUM INTO would write a file on the server")]
     VacuumInto,
     #[error("{WRITES_BLOCKED}")]

@@ -8,9 +8,9 @@
 //! | [`READ_ONLY`], [`READ_ONLY_WITH_ARGUMENT`] | returns a result |
 //! | [`WRITING`], [`STORED`] | changes the database on all nodes |
 //! | [`REQUEST_SCOPED`] | applies until the end of the request |
-//! | `foreign_keys` | changes the session's setting; else, on the writer, the cluster's |
+//! | `foreign_keys` | applies until the end of the request, except between BEGIN and COMMIT |
 //! | `secure_delete` | changes the database's [setting](crate::statement::secure_delete) |
-//! | `request_foreign_keys` | Wallaby only: overrides that setting until the end of the request |
+//! | `request_foreign_keys` | Wallaby only: the same, also between BEGIN and COMMIT |
 //! | [`REJECTED`] | rejected: is not supported, or affects other files or clients |
 //! | any other | ignored: tunes a connection, or is unknown to SQLite |
 //!
@@ -42,11 +42,10 @@ pub(crate) enum Treatment {
 
 /// A pragma that turns foreign key enforcement on or off.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum ForeignKeysPragma {
-    /// `foreign_keys`.
-    Cluster(bool),
-    /// `request_foreign_keys`.
-    Request(bool),
+pub(crate) struct ForeignKeysPragma {
+    pub(crate) is_on: bool,
+    /// Whether it is `request_foreign_keys`.
+    pub(crate) works_in_transaction: bool,
 }
 
 /// Returns the treatment of `PRAGMA name=value`. `is_read_only` is set for query requests.
@@ -70,11 +69,11 @@ pub(crate) fn treat(name: &str, value: Option<&str>, is_read_only: bool) -> Trea
             Treatment::Ignore
         };
     };
-    if name == "foreign_keys" {
-        return Treatment::ForeignKeys(ForeignKeysPragma::Cluster(is_on(value)));
-    }
-    if name == "request_foreign_keys" {
-        return Treatment::ForeignKeys(ForeignKeysPragma::Request(is_on(value)));
+    if let "foreign_keys" | "request_foreign_keys" = name {
+        return Treatment::ForeignKeys(ForeignKeysPragma {
+            is_on: is_on(value),
+            works_in_transaction: name != "foreign_keys",
+        });
     }
     let is_utf8 = || ["utf8", "utf-8"].contains(&value.to_ascii_lowercase().as_str());
     if (name == "writable_schema" && !is_on(value)) || (name == "encoding" && is_utf8()) {
@@ -111,6 +110,8 @@ impl Flags {
     pub(crate) const SECURE_DELETE: Self = Self(1 << 12);
     /// The session has turned foreign keys off, and has run only pragmas since.
     pub(crate) const UNUSED_PRAGMA: Self = Self(1 << 13);
+    /// [`Quotes::Checked`](crate::Quotes::Checked). Only rqlite's API has it, so it shares a bit.
+    pub(crate) const CHECKED_QUOTES: Self = Self::UNUSED_PRAGMA;
     /// `query_only`, which would also stop the server's statements if SQLite enforced it.
     pub(crate) const QUERY_ONLY: Self = Self(1 << 14);
     /// An unknown name in double quotes is an error, and not a string.
@@ -161,12 +162,6 @@ pub fn assignment(sql: &str) -> Option<(String, &str)> {
     (!READ_ONLY_WITH_ARGUMENT.contains(&name.as_str())).then_some((name, value?))
 }
 
-/// Whether SQLite keeps the pragma `name` for a connection, but Wallaby for a request or session.
-#[must_use]
-pub fn is_connection_pragma(name: &str) -> bool {
-    name != "defer_foreign_keys" && REQUEST_SCOPED.iter().any(|(known, _)| *known == name)
-}
-
 /// The mode of `auto_vacuum` that the first statement of `sql` turns on.
 pub(crate) fn auto_vacuum(sql: &str) -> Option<u8> {
     let (_, value) = assignment(sql).filter(|(name, _)| name == "auto_vacuum")?;
@@ -177,17 +172,25 @@ pub(crate) fn auto_vacuum(sql: &str) -> Option<u8> {
     }
 }
 
-/// The error for the first statement of `sql`, in a request that has nothing but assignments, if
-/// later requests would rely on it in vain.
-pub(crate) fn check_lasts(sql: &str) -> Result<(), Denial> {
-    const CHANGING_RESULTS: [&str; 4] = [
+/// The error for the first statement of `sql`, in a request that has nothing but assignments and
+/// ends its session, if later requests would rely on it in vain. `foreign_keys` is the current
+/// setting.
+pub(crate) fn check_lasts(sql: &str, foreign_keys: bool) -> Result<(), Denial> {
+    const CHANGING_RESULTS: [&str; 5] = [
         "case_sensitive_like",
         "ignore_check_constraints",
         "legacy_alter_table",
+        "query_only",
         "recursive_triggers",
     ];
-    match assignment(sql) {
-        Some((name, value)) if CHANGING_RESULTS.contains(&name.as_str()) && is_on(value) => {
+    let Some((name, value)) = assignment(sql) else {
+        return Ok(());
+    };
+    match treat(&name, Some(value), false) {
+        Treatment::ForeignKeys(pragma) if pragma.is_on != foreign_keys => {
+            Err(Denial::UnusedForeignKeys(pragma.is_on))
+        }
+        _ if CHANGING_RESULTS.contains(&name.as_str()) && is_on(value) => {
             Err(Denial::UnusedPragma(name))
         }
         _ => Ok(()),

@@ -4,7 +4,6 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use rusqlite::config::DbConfig;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, ffi};
 
@@ -16,12 +15,13 @@ use crate::guard::cancellation::CancelToken;
 use crate::guard::pragmas::{self, Treatment};
 use crate::guard::run_time::time_limit_exceeded;
 use crate::load::private;
-use crate::load::script::{Script, has_strict_quotes};
+use crate::load::script::Script;
 use crate::load::validate::ValidationError;
 use crate::load::violations::Violations;
 use crate::schema::shadow_dependents;
 use crate::schema::{prepare, run_with, strings};
 use crate::statement::temporary;
+use crate::text::quotes;
 use crate::text::tokens::{self, Keyword};
 use crate::values::Parameter;
 use wallaby_pages::Error;
@@ -56,8 +56,6 @@ pub fn build(
         if is_over() {
             return Err(Failure::new(ffi::SQLITE_INTERRUPT, "interrupted"));
         }
-        let is_strict = has_strict_quotes(&statement.sql);
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, !is_strict)?;
         run_statement(&connection, &statement.sql, &statement.parameters).map_err(
             |failure: Failure| {
                 let sql: String = statement
@@ -100,7 +98,11 @@ fn run_statement(
     {
         return run_statement(connection, &sql, &[]);
     }
-    run_with(prepare(connection, sql)?, parameters)?;
+    let prepared = prepare(connection, sql)?;
+    if let Some(checked) = quotes::with_backticks(sql) {
+        prepare(connection, checked).map_err(quotes::mistyped)?;
+    }
+    run_with(prepared, parameters)?;
     if matches!(
         tokens::keyword(sql),
         Keyword::Define | Keyword::DefineVirtual

@@ -14,7 +14,6 @@ use crate::failure::Failure;
 use crate::guard::pragmas::{self, is_on};
 use crate::load::validate::ValidationError;
 use crate::schema::prepare;
-use crate::statement::{QUOTES_HINT, SQLITE_QUOTES_HINT};
 use crate::text::long_literals;
 use crate::text::splitter::Splitter;
 use crate::text::tokens::{self, Keyword, Tokens};
@@ -117,33 +116,13 @@ impl Script {
             } else {
                 execute(&statement)
             };
-            in_transaction = result.map_err(|failure| {
-                let message = failure.message.replace(SQLITE_QUOTES_HINT, QUOTES_HINT);
-                Failure::new(failure.code, message)
-            })?;
+            in_transaction = result?;
         }
         if in_transaction {
             return Err(Failure::new(ffi::SQLITE_ERROR, UNTERMINATED));
         }
         Ok(summary)
     }
-}
-
-/// Whether an unknown name in double quotes is an error in this statement of a script, and not a
-/// string. It is in a statement that reads rows, where it may be a mistyped column. Definitions and
-/// `INSERT ... VALUES`, of which dumps consist, accept such strings.
-pub(crate) fn has_strict_quotes(sql: &str) -> bool {
-    let find = |words: &[&'static str]| {
-        Tokens::new(sql).find_map(|token| words.iter().copied().find(|word| token.is_word(word)))
-    };
-    // Without double quotes of its own, a statement can use the old views and triggers that do.
-    sql.contains('"')
-        && match tokens::keyword(sql) {
-            Keyword::Define | Keyword::DefineVirtual => {
-                find(&["TABLE", "VIEW", "TRIGGER"]) == Some("TABLE") && find(&["SELECT"]).is_some()
-            }
-            _ => find(&["SELECT", "UPDATE", "DELETE"]).is_some(),
-        }
 }
 
 /// Runs a statement with cascades and the other foreign key actions, ignoring violations.

@@ -10,8 +10,8 @@ use crate::schema::{each_row, identifier, strings, table_names, text_of};
 /// A load was rejected because it added rows without a parent row.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "FOREIGN KEY constraint failed: {}; nothing was loaded. Load the related tables together, or \
-     correct those rows first",
+    "FOREIGN KEY constraint failed: {}; nothing was loaded. Load the related tables together, \
+     correct those rows first, or pass --foreign-keys=false to `wallaby import` or `restore`",
     .violations.join(", ")
 )]
 pub struct ForeignKeyError {

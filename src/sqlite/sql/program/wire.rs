@@ -1,7 +1,7 @@
 //! The encoding of a [`Program`] or a [`Segment`] between nodes.
 //!
 //! One record has the fields of both APIs. The sender gives the fields of the other API their
-//! default values, and the receiver ignores them. Only the choice of strict quotes is in the
+//! default values, and the receiver ignores them. Only the rule for double quotes is in the
 //! session's state for both.
 
 use std::time::Duration;
@@ -12,6 +12,7 @@ use super::{Access, Paging, Program, RqliteProgram, Segment};
 use crate::guard::pragmas::Flags;
 use crate::session::progress::SessionState;
 use crate::session::step::{Condition, Step, StepAction, StepStatus};
+use crate::text::quotes::Quotes;
 use crate::values::{RequestKind, Statement};
 
 /// The encoded fields, whose order must not change. The sender borrows the two lists.
@@ -93,10 +94,9 @@ impl Serialize for Program {
             Self::Session(segment) => return Segment::serialize(segment, serializer),
         };
         let mut defaults = Segment::new(Vec::new(), SessionState::default());
-        defaults
-            .state
-            .flags
-            .set(Flags::STRICT_QUOTES, program.has_strict_quotes);
+        let flags = &mut defaults.state.flags;
+        flags.set(Flags::STRICT_QUOTES, program.quotes == Quotes::Strict);
+        flags.set(Flags::CHECKED_QUOTES, program.quotes == Quotes::Checked);
         let record = Record {
             kind: program.kind,
             transaction: program.transaction,
@@ -122,7 +122,11 @@ impl<'de> Deserialize<'de> for Program {
             transaction: record.transaction,
             statement_timeout: record.statement_timeout,
             qualify_columns: record.qualify_columns,
-            has_strict_quotes: record.state.flags.contains(Flags::STRICT_QUOTES),
+            quotes: match record.state.flags {
+                flags if flags.contains(Flags::STRICT_QUOTES) => Quotes::Strict,
+                flags if flags.contains(Flags::CHECKED_QUOTES) => Quotes::Checked,
+                _ => Quotes::Lenient,
+            },
         }))
     }
 }
@@ -155,6 +159,7 @@ mod tests {
                 transaction,
                 statement_timeout: Some(Duration::new(5, 6)),
                 qualify_columns: !transaction,
+                quotes: Quotes::Lenient,
                 ..RqliteProgram::of_sql(RequestKind::Unified, ["a", "b"])
             };
             let fields: &[&[u8]] = &[

@@ -37,9 +37,10 @@ pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(),
         }
         ffi::sqlite3_set_authorizer(database, Some(authorize), context);
         ffi::sqlite3_progress_handler(database, PROGRESS_INSTRUCTIONS, Some(progress), context);
-        let functions: [(&CStr, c_int, Function); 4] = [
+        let functions: [(&CStr, c_int, Function); 5] = [
             (c"changes", 0, changes),
             (c"total_changes", 0, total_changes),
+            (c"last_insert_rowid", 0, last_insert_rowid),
             (c"random", 0, random),
             (c"randomblob", 1, random_blob),
         ];
@@ -63,6 +64,15 @@ pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(),
         }
     }
     Ok(())
+}
+
+/// The guard that [`install`] has given the connection, if any.
+pub(crate) fn guard_of(connection: &Connection) -> Option<&Guard> {
+    // SAFETY: the connection is open, and keeps the guard under this key until it closes.
+    unsafe {
+        let context = ffi::sqlite3_get_clientdata(connection.handle(), GUARD_KEY.as_ptr());
+        context.cast_const().cast::<Guard>().as_ref()
+    }
 }
 
 unsafe extern "C" fn release_guard(context: *mut c_void) {
@@ -126,6 +136,20 @@ type Function = unsafe extern "C" fn(*mut ffi::sqlite3_context, c_int, Arguments
 unsafe extern "C" fn changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
     // SAFETY: SQLite passes the context of a call to a function that `install` registered.
     unsafe { return_changes(context, |changes| changes.last) };
+}
+
+unsafe extern "C" fn last_insert_rowid(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {
+    // SAFETY: as above. The user data of such a function is the connection's guard.
+    unsafe {
+        let database = ffi::sqlite3_context_db_handle(context);
+        let guard = &*ffi::sqlite3_user_data(context).cast_const().cast::<Guard>();
+        call_function(context, || {
+            let rowid = guard.visible_rowid(ffi::sqlite3_last_insert_rowid(database));
+            let rowid = rowid.map_err(|it| Failure::new(ffi::SQLITE_ERROR, it.to_string()))?;
+            ffi::sqlite3_result_int64(context, rowid);
+            Ok(())
+        });
+    }
 }
 
 unsafe extern "C" fn total_changes(context: *mut ffi::sqlite3_context, _: c_int, _: Arguments) {

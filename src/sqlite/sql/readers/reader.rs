@@ -66,6 +66,7 @@ impl Reader {
         let mut executor =
             Executor::new(&connection, guard, &options.foreign_keys, options.limits)?;
         executor.settings.secure_delete_set = Arc::clone(&options.secure_delete);
+        executor.settings.last_commit = Arc::clone(&options.last_commit);
         executor.meter.statistics = Arc::clone(&options.statistics);
         Ok(Self {
             executor,
@@ -272,6 +273,7 @@ impl Reader {
         if let Some(reply) = reject_request(&self.executor, request) {
             return reply;
         }
+        self.executor.begin_request();
         let begin_result = self.executor.reset_request(&self.connection);
         let begin_result = begin_result.and_then(|()| {
             if request.transaction {

@@ -2,8 +2,8 @@
 //!
 //! With foreign keys on, DROP TABLE first deletes all rows, which runs their ON DELETE actions.
 //! Migration tools rebuild a table by copying and dropping it, and their drivers often lose the
-//! pragma that turns foreign keys off. A session therefore runs DROP TABLE and RENAME TO without
-//! foreign keys, whatever its setting.
+//! pragma that turns foreign keys off. DROP TABLE and RENAME TO therefore run without foreign keys,
+//! whatever the client's setting.
 //!
 //! SQLite counts a transaction's deferred violations as rows come and go, and does not see those
 //! two statements. Its count can then be too high, or fall when a row finds the parent that it lost

@@ -1,9 +1,19 @@
 //! Recognizes the steps that begin and end transactions.
 
-use super::step::{Step, StepAction};
+use rusqlite::ffi;
+
+use super::progress::SessionState;
+use super::step::{Step, StepAction, StepError};
+use crate::failure::Failure;
+use crate::guard::denial::Denial;
+use crate::guard::pragmas;
 use crate::schema::schema_log::summarize;
 use crate::text::splitter::split_statements;
 use crate::text::tokens::{self, Keyword, Token, Tokens};
+
+const LOST_FOREIGN_KEYS: &str = "PRAGMA foreign_keys=OFF would have no effect, because its request \
+    closes the stream; send it together with the statements that need it, or use a user or token \
+    that has libsql_foreign_keys=false (wallaby help migrations)";
 
 /// How a transaction begins.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -53,6 +63,25 @@ impl Step {
     #[must_use]
     pub fn is_pragma(&self) -> bool {
         tokens::keyword(&self.statement.sql) == Keyword::Pragma
+    }
+
+    /// Whether the step assigns a pragma.
+    #[must_use]
+    pub fn is_assignment(&self) -> bool {
+        self.keyword() == Keyword::Pragma && pragmas::assignment(&self.statement.sql).is_some()
+    }
+
+    /// The error for this step in a request that has only assignments and closes its stream, if the
+    /// client's next stream would rely on it in vain. Both start from `state`.
+    #[must_use]
+    pub fn lost_pragma(&self, state: SessionState) -> Option<StepError> {
+        let message = match pragmas::check_lasts(&self.statement.sql, state.foreign_keys).err()? {
+            // A migration ends with this, even under a login that starts with foreign keys off.
+            Denial::UnusedForeignKeys(true) => return None,
+            Denial::UnusedForeignKeys(false) => LOST_FOREIGN_KEYS.to_owned(),
+            other => other.to_string(),
+        };
+        Some(Failure::new(ffi::SQLITE_ERROR, message).into())
     }
 
     /// If the step changes the schema: the beginning of its statement, without any value.

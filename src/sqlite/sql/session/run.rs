@@ -12,15 +12,14 @@ use super::pragmas;
 use super::progress::{Progress, SessionState, Stop};
 use super::step::{Column, Execution, Step, StepAction, StepOutcome, StepResult, StepStatus};
 use crate::failure::{Failure, check_space};
-use crate::guard::authorizer::Mode;
 use crate::guard::pragmas::{Flags, assignment};
 use crate::program::{Access, Paging, Segment};
 use crate::results::reply::{Outcome, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::results::result_space::ResultSpace;
-use crate::schema::dropped_tables::Unenforced;
 use crate::statement::counters::{ChangeCounters, Changes, SessionChanges};
 use crate::statement::{Executor, Scope, inspection, no_statement, suspension};
+use crate::text::quotes::Quotes;
 use crate::text::tokens::{self, Keyword};
 use crate::values::{RequestKind, Statement};
 
@@ -113,12 +112,10 @@ impl<'a> Run<'a> {
     /// A server statement failed, the disk is full, or SQLite rolled back a held transaction for a
     /// reason that the client's SQL did not ask for.
     pub(crate) fn steps(&mut self, steps_max: usize) -> Result<(), Failure> {
-        let shared_counters = self.executor.counters.current();
         let result = match &self.segment.replay {
             Some(replay) => self.run_replayed(replay),
             None => self.run_all(steps_max),
         };
-        self.executor.counters.restore(shared_counters);
         self.executor.guard.set_session_changes(None);
         result?;
         if self.is_in_transaction() || self.executor.is_suspended() {
@@ -313,9 +310,8 @@ impl<'a> Run<'a> {
             return Ok(StepOutcome::Described(description));
         }
         let keyword = step.keyword();
-        let outcome = self.with_foreign_keys(keyword, &statement.sql, |run| {
-            run.with_counters(keyword, |run| run.run_statement(offset, step, &statement))
-        });
+        let outcome =
+            self.with_counters(keyword, |run| run.run_statement(offset, step, &statement));
         if matches!(statement, Cow::Owned(_)) {
             self.executor.meter.rename_last(&step.statement.sql);
         }
@@ -382,7 +378,11 @@ impl<'a> Run<'a> {
             is_transaction: false,
             has_only_assignments: false,
             stops_at_vacuum: false,
-            has_strict_quotes: self.segment.state.flags.contains(Flags::STRICT_QUOTES),
+            quotes: if self.segment.state.flags.contains(Flags::STRICT_QUOTES) {
+                Quotes::Strict
+            } else {
+                Quotes::Lenient
+            },
             statements_max: usize::MAX,
             rows: match step.action {
                 StepAction::Query if offset >= self.paged_from => RowFormat::Paged { page_bytes },
@@ -400,49 +400,6 @@ impl<'a> Run<'a> {
                 Err(failure)
             }
         }
-    }
-
-    /// Runs `work`, which is the statement `sql`, under the rules of
-    /// [`crate::schema::dropped_tables`].
-    fn with_foreign_keys(
-        &mut self,
-        keyword: Keyword,
-        sql: &str,
-        work: impl FnOnce(&mut Self) -> Result<Outcome, Failure>,
-    ) -> Result<Outcome, Failure> {
-        let connection = self.connection;
-        let may_write = self.may_write();
-        let executor = &mut *self.executor;
-        let is_candidate = keyword == Keyword::Define && executor.settings.foreign_keys;
-        let unenforced = is_candidate.then(|| Unenforced::of(sql)).flatten();
-        if let Some(unenforced) = &unenforced {
-            if may_write && executor.has_open_transaction() {
-                // Only statements that run on behalf of a client can be cancelled.
-                executor.guard.set_running(Mode::Write);
-                let noted = note_unenforced(connection, executor, unenforced);
-                executor.guard.set_mode(Mode::Server);
-                noted?;
-            }
-            executor.settings.enforce_foreign_keys(connection, false)?;
-        }
-        if keyword.may_change_rows() && executor.transaction.deferred_keys.is_some() {
-            // Each sample expires the cached statements, so the authorizer sees this one.
-            executor.guard.record_written_tables();
-        }
-        let result = work(self);
-        let executor = &mut *self.executor;
-        let written = executor.guard.take_written_tables();
-        if unenforced.is_some() {
-            executor.settings.enforce_foreign_keys(connection, true)?;
-        }
-        // A query changes nothing, and resetting the count would abort it if it is suspended.
-        if (keyword.is_control() || !executor.was_read)
-            && executor.has_open_transaction()
-            && let Some(keys) = &mut executor.transaction.deferred_keys
-        {
-            keys.sample(connection, written)?;
-        }
-        result
     }
 
     /// Runs `work` with the session's change counters in place of the connection's.
@@ -493,26 +450,6 @@ impl<'a> Run<'a> {
         } else {
             denied("execute")
         }
-    }
-}
-
-/// Replaces SQLite's count of deferred violations, before a statement that would make it wrong.
-fn note_unenforced(
-    connection: &Connection,
-    executor: &mut Executor,
-    statement: &Unenforced,
-) -> Result<(), Failure> {
-    let keys = &mut executor.transaction.deferred_keys;
-    let has_temp = executor.guard.has_used_temp.load(Ordering::Relaxed);
-    if keys.is_none() && !statement.affects_keys(connection, has_temp)? {
-        return Ok(());
-    }
-    let keys = keys.get_or_insert_default();
-    match statement {
-        Unenforced::Drop(table) => {
-            keys.before_drop(connection, executor.page_check.as_ref(), table)
-        }
-        Unenforced::Rename(..) => Ok(()),
     }
 }
 

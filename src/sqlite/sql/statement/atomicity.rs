@@ -98,7 +98,7 @@ pub(super) fn run(
         _ if run.executor.was_read => false,
         // A cached statement that no longer compiles has not run.
         Keyword::Change | Keyword::With => result.is_ok() || !single.is_cached || run.compiles(),
-        // rqlite reports the counters of the statements that a module runs.
+        // As in SQLite, a session sees the counters of the statements that a module runs.
         Keyword::DefineVirtual => connection.total_changes() != total_changes,
         _ => false,
     };
@@ -160,7 +160,7 @@ impl Run<'_> {
         }
         // SQLite has completed the write by the time its rows turn out to be too large.
         let returns_rows = rows != RowFormat::Discarded && !self.scope.is_transaction;
-        if !self.only_copies() || returns_rows || self.checks_foreign_keys() {
+        if !self.only_copies() || returns_rows {
             Undo::Savepoint
         } else if self.single.is_protected {
             Undo::Transaction

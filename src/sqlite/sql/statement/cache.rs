@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use crate::guard::value_limit::ValueLimit;
 use crate::raw::Prepared;
 use crate::statistics::meter::Shape;
+use crate::text::quotes::Quotes;
 use crate::text::tokens::Keyword;
 
 /// The capacity of one generation. A connection caches at most twice this many statements.
@@ -34,6 +35,8 @@ pub(crate) struct Entry {
     /// The normalized text.
     pub(crate) shape: Option<Shape>,
     pub(crate) value_limit: ValueLimit,
+    /// The rule under which it was compiled.
+    pub(crate) quotes: Quotes,
 }
 
 impl StatementCache {

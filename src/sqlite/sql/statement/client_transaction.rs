@@ -45,14 +45,12 @@ struct Level {
 #[derive(Debug, Default)]
 pub(crate) struct ClientTransaction {
     levels: Vec<Level>,
-    /// The number of levels opened by earlier texts.
-    inherited: usize,
     /// The number of trailing outcomes of the request that belong to the transaction.
     outcomes: usize,
     /// Whether SQLite's transaction contains nothing else, and its owner ends it together with this
     /// one. BEGIN then needs no savepoint, whose journal would copy every changed page.
     pub(crate) is_exclusive: bool,
-    /// Set once a session's transaction has dropped or renamed a table.
+    /// Set once the transaction has dropped or renamed a table.
     pub(crate) deferred_keys: Option<DeferredKeys>,
 }
 
@@ -60,11 +58,6 @@ impl ClientTransaction {
     /// Returns whether a transaction is open.
     pub(crate) fn is_open(&self) -> bool {
         !self.levels.is_empty()
-    }
-
-    /// Records the start of a text.
-    pub(crate) fn begin_text(&mut self) {
-        self.inherited = self.levels.len();
     }
 
     /// Records the end of a text. `was_closed` is set if no transaction was open at some point
@@ -137,9 +130,6 @@ impl ClientTransaction {
             let message = "too many savepoints are open; RELEASE those that are no longer needed";
             return Err(Failure::new(ffi::SQLITE_TOOBIG, message));
         }
-        if !self.is_open() {
-            self.deferred_keys = None;
-        }
         let has_savepoint = name.is_some() || !self.is_exclusive;
         if has_savepoint {
             control.open_savepoint()?;
@@ -165,6 +155,7 @@ impl ClientTransaction {
         savepoints: Savepoints,
         counters: &CounterTracker,
     ) -> Result<(), Failure> {
+        self.deferred_keys = None;
         let mut names = savepoints.0.into_iter();
         names.try_for_each(|name| self.open(control, name, counters))
     }
@@ -175,7 +166,7 @@ impl ClientTransaction {
             if inner.has_savepoint {
                 control.release_savepoint()?;
             }
-            self.pop();
+            self.levels.pop();
         }
         Ok(())
     }
@@ -197,16 +188,6 @@ impl ClientTransaction {
         Ok(())
     }
 
-    /// Rolls back the levels that a failed text opened.
-    pub(crate) fn abandon_text(
-        &mut self,
-        connection: &Connection,
-        control: &mut Control,
-        counters: &mut CounterTracker,
-    ) -> Result<(), Failure> {
-        self.abandon(connection, control, counters, self.inherited)
-    }
-
     /// Rolls back the levels that a request left open, and marks their outcomes as failed.
     pub(crate) fn abandon_request(
         &mut self,
@@ -225,7 +206,7 @@ impl ClientTransaction {
                 outcome.result = StatementResult::Failed(LEFT_OPEN.to_owned().into());
             }
         }
-        self.abandon(connection, control, counters, 0)
+        self.abandon(connection, control, counters)
     }
 
     /// Clears the state after SQLite has rolled back the whole transaction.
@@ -233,22 +214,21 @@ impl ClientTransaction {
         *self = Self::default();
     }
 
-    fn abandon(
+    /// Rolls back all levels, unless SQLite has.
+    pub(crate) fn abandon(
         &mut self,
         connection: &Connection,
         control: &mut Control,
         counters: &mut CounterTracker,
-        down_to: usize,
     ) -> Result<(), Failure> {
         if !connection.is_autocommit() {
-            return self.undo(connection, control, counters, down_to);
+            return self.undo(connection, control, counters, 0);
         }
         // SQLite has rolled back already: there is no savepoint left to undo.
         if let Some(level) = self.levels.first() {
             counters.restore(level.before);
         }
         self.levels.clear();
-        self.inherited = 0;
         Ok(())
     }
 
@@ -264,14 +244,9 @@ impl ClientTransaction {
                 control.undo_savepoint(connection)?;
             }
             counters.restore(level.before);
-            self.pop();
+            self.levels.pop();
         }
         Ok(())
-    }
-
-    fn pop(&mut self) {
-        self.levels.pop();
-        self.inherited = self.inherited.min(self.levels.len());
     }
 
     fn require_open(&self) -> Result<(), Failure> {

@@ -1,12 +1,21 @@
-//! The change counters `last_insert_id` and `rows_affected`, which persist across requests as in
-//! rqlite.
+//! The change counters, which belong to a request of rqlite's API, or to a session.
 //!
-//! SQLite offers no way to set `changes()`, so the counters are tracked here in order to restore
-//! them after a rollback.
+//! The connection's own counters are those of whichever client came before. SQLite offers no way to
+//! set `changes()`, so the counters are tracked here, and replace the SQL functions.
+
+use std::sync::atomic::Ordering;
 
 use rusqlite::Connection;
 
+use super::Executor;
+use crate::failure::Failure;
 use crate::raw;
+use crate::results::reply::StatementResult;
+use crate::text::tokens::{Keyword, Tokens};
+
+/// Stands for the last rowid while no row is inserted. SQLite has no other way to tell an insert
+/// from none, and no application would choose this number.
+pub(crate) const NO_ROWID: i64 = i64::MIN + 0x0057_414c_4c41_4259;
 
 /// The change counters as reported to a client.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -21,13 +30,19 @@ pub(crate) struct ChangeCounters {
 #[derive(Debug)]
 pub(crate) struct CounterTracker {
     current: ChangeCounters,
+    /// `total_changes()` of a request of rqlite's API.
+    total_changes: i64,
 }
 
 impl CounterTracker {
-    /// Starts both counters at zero, regardless of the connection's history.
+    /// Starts without any change, regardless of the connection's history.
     pub(crate) fn new() -> Self {
         Self {
-            current: ChangeCounters::default(),
+            current: ChangeCounters {
+                last_insert_id: NO_ROWID,
+                rows_affected: 0,
+            },
+            total_changes: 0,
         }
     }
 
@@ -55,6 +70,77 @@ impl CounterTracker {
     /// Restores earlier values after a rollback.
     pub(crate) fn restore(&mut self, counters: ChangeCounters) {
         self.current = counters;
+    }
+}
+
+impl ChangeCounters {
+    /// Adds the result of the next statement of a text, which has one result for all of them.
+    pub(super) fn add(&mut self, keyword: Keyword, result: &StatementResult) {
+        if let StatementResult::Written {
+            last_insert_id,
+            rows_affected,
+        } = *result
+            && keyword.may_change_rows()
+        {
+            self.rows_affected = rows_affected;
+            if last_insert_id != 0 {
+                self.last_insert_id = last_insert_id;
+            }
+        }
+    }
+}
+
+impl From<ChangeCounters> for StatementResult {
+    fn from(counters: ChangeCounters) -> Self {
+        Self::Written {
+            last_insert_id: counters.last_insert_id,
+            rows_affected: counters.rows_affected,
+        }
+    }
+}
+
+impl Executor {
+    /// Calls `work`, which runs a statement of the text `sql` on rqlite's API. That statement sees
+    /// the counters of its request, and its result has only its own.
+    pub(crate) fn with_request_counters(
+        &mut self,
+        connection: &Connection,
+        (keyword, sql): (Keyword, &str),
+        work: impl FnOnce(&mut Self) -> Result<StatementResult, Failure>,
+    ) -> Result<StatementResult, Failure> {
+        let mut request = self.counters.current;
+        let counts = Changes {
+            last: request.rows_affected,
+            total: self.counters.total_changes,
+        };
+        let guard = &self.guard;
+        guard.set_session_changes(Some(SessionChanges::new(counts, connection)));
+        let earlier_rowid = request.last_insert_id;
+        guard.earlier_rowid.store(earlier_rowid, Ordering::Relaxed);
+        self.counters.current.last_insert_id = NO_ROWID;
+        let result = work(self);
+        let mut own = ChangeCounters::default();
+        let is_change = keyword.may_change_rows() && !self.was_read;
+        if is_change && result.is_ok() {
+            let counted = self.counters.current;
+            own.rows_affected = counted.rows_affected;
+            // An UPDATE or DELETE of a full-text table inserts into its shadow tables.
+            let is_insert = || Tokens::new(sql).any(|token| token.is_word("INTO"));
+            if counted.last_insert_id != NO_ROWID && is_insert() {
+                own.last_insert_id = counted.last_insert_id;
+                request.last_insert_id = counted.last_insert_id;
+            }
+            self.counters.total_changes += self.guard.session_rows_changed(connection);
+        }
+        if is_change {
+            request.rows_affected = own.rows_affected;
+        }
+        self.counters.current = request;
+        self.guard.set_session_changes(None);
+        result.map(|result| match result {
+            StatementResult::Written { .. } => own.into(),
+            rows => rows,
+        })
     }
 }
 

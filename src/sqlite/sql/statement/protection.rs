@@ -133,19 +133,14 @@ impl ProtectionUpdater {
     }
 
     /// While the schema has an object on which a module could overflow the stack, admits only the
-    /// statements that can remove it. With foreign keys, DROP TABLE can fire triggers.
-    pub(super) fn admit(&self, prepared: &Prepared, foreign_keys: bool) -> Result<(), Failure> {
+    /// statements that can remove it.
+    pub(super) fn admit(&self, prepared: &Prepared) -> Result<(), Failure> {
         let Some(failure) = &self.unsafe_object else {
             return Ok(());
         };
         let sql = prepared.sql();
-        let is_word = |index, word| {
-            Tokens::new(&sql)
-                .nth(index)
-                .is_some_and(|token| token.is_word(word))
-        };
-        let is_drop = is_word(0, "DROP") && !(foreign_keys && is_word(1, "TABLE"));
-        if is_drop || is_word(0, "PRAGMA") {
+        let verb = Tokens::new(&sql).next();
+        if verb.is_some_and(|verb| verb.is_word("DROP") || verb.is_word("PRAGMA")) {
             Ok(())
         } else {
             Err(failure.clone())

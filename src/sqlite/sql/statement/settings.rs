@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
@@ -21,12 +21,10 @@ pub(crate) struct Settings {
     guard: Arc<Guard>,
     /// Whether the connection currently enforces foreign keys.
     pub(crate) foreign_keys: bool,
-    /// The cluster-wide setting, which applies unless a request overrides it.
+    /// The setting with which a request of rqlite's API starts.
     foreign_keys_set: Arc<AtomicBool>,
-    /// The last effective `PRAGMA foreign_keys` of the current request.
-    foreign_keys_requested: Option<bool>,
-    /// The cluster's setting as changed by earlier requests of the uncommitted batch.
-    pub(crate) foreign_keys_pending: Option<bool>,
+    /// The index of the last commit that a new transaction sees.
+    pub(crate) last_commit: Arc<AtomicU64>,
     /// Whether the connection has lost its built-in LIKE: see [`functions::restore_like`].
     pub(crate) has_replaced_like: Cell<bool>,
     has_strict_quotes: Cell<bool>,
@@ -50,8 +48,7 @@ impl Settings {
             guard: Arc::clone(guard),
             foreign_keys: false,
             foreign_keys_set: Arc::clone(foreign_keys),
-            foreign_keys_requested: None,
-            foreign_keys_pending: None,
+            last_commit: Arc::default(),
             has_replaced_like: Cell::new(false),
             has_strict_quotes: Cell::new(false),
             secure_delete_set: Arc::default(),
@@ -95,20 +92,20 @@ impl Settings {
         pragma: ForeignKeysPragma,
         in_transaction: bool,
     ) -> Result<(), Failure> {
-        match pragma {
-            // As in SQLite, it has no effect inside a transaction.
-            ForeignKeysPragma::Cluster(_) if in_transaction => Ok(()),
-            ForeignKeysPragma::Cluster(is_on) => {
-                self.foreign_keys_requested = Some(is_on);
-                self.enforce_foreign_keys(connection, is_on)
-            }
-            ForeignKeysPragma::Request(is_on) if is_on == self.foreign_keys => Ok(()),
-            ForeignKeysPragma::Request(is_on) => {
-                // An open deferred violation would otherwise fail the COMMIT of the whole batch.
-                self.check_foreign_keys(connection)?;
-                self.enforce_foreign_keys(connection, is_on)
-            }
+        // As in SQLite, `foreign_keys` has no effect inside a transaction.
+        if pragma.is_on == self.foreign_keys || (in_transaction && !pragma.works_in_transaction) {
+            return Ok(());
         }
+        // An open deferred violation would otherwise fail the COMMIT of the whole batch.
+        self.check_foreign_keys(connection)?;
+        self.enforce_foreign_keys(connection, pragma.is_on)
+    }
+
+    /// Sets `data_version` before the client takes its snapshot. A value that is ahead of the data
+    /// would let the client cache old rows until the next commit.
+    fn note_data_version(&self) {
+        let index = self.last_commit.load(Ordering::Acquire);
+        self.guard.data_version.store(index, Ordering::Relaxed);
     }
 
     /// Makes the `PRAGMA secure_delete` that a client has just compiled, if any, the database's.
@@ -149,11 +146,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Lets the current request's `PRAGMA foreign_keys` outlive it. Reads and loads never do this.
-    pub(crate) fn persist_foreign_keys(&mut self) {
-        self.foreign_keys_pending = self.foreign_keys_requested.or(self.foreign_keys_pending);
-    }
-
     /// The pragmas of the current request.
     pub(crate) fn request_pragmas(&self) -> RequestPragmas {
         RequestPragmas {
@@ -178,8 +170,8 @@ impl Settings {
         self.use_secure_delete(connection, false)?;
         self.set_strict_quotes(connection, false)?;
         let is_on = self.foreign_keys_set.load(Ordering::Relaxed);
-        self.foreign_keys_requested = None;
-        self.enforce_foreign_keys(connection, self.foreign_keys_pending.unwrap_or(is_on))
+        self.note_data_version();
+        self.enforce_foreign_keys(connection, is_on)
     }
 
     /// Resets request-scoped pragmas. Some of them take effect when compiled, even if they never
@@ -235,6 +227,7 @@ impl Settings {
     ) -> Result<(), Failure> {
         self.reset_pragmas(connection)?;
         self.use_secure_delete(connection, state.flags.contains(Flags::SECURE_DELETE))?;
+        self.note_data_version();
         self.enforce_foreign_keys(connection, state.foreign_keys)?;
         self.set_strict_quotes(connection, state.flags.contains(Flags::STRICT_QUOTES))?;
         self.set_flags(connection, state.flags, false)

@@ -2,13 +2,14 @@
 
 use rusqlite::{Connection, ffi};
 
-use super::{Executor, Scope};
+use super::{Executor, MayAbort, Scope};
 use crate::failure::Failure;
 use crate::guard::authorizer::{Mode, SavepointAction};
 use crate::results::reply::Outcome;
 use crate::session::control::BeginMode;
 use crate::session::progress::SessionState;
 use crate::statement::client_transaction::Savepoints;
+use crate::statement::counters::CounterTracker;
 use crate::text::tokens::Keyword;
 
 /// The error for COMMIT or ROLLBACK in a request with `transaction`.
@@ -25,7 +26,7 @@ impl Executor {
         scope: Scope,
     ) -> Result<(), Failure> {
         if !scope.is_transaction && !self.has_open_transaction() {
-            self.tracker.divide();
+            self.begin_transaction();
         }
         let control = &mut self.control;
         let counters = &mut self.counters;
@@ -45,6 +46,12 @@ impl Executor {
             }
             _ => self.transaction.rollback(connection, control, counters),
         }
+    }
+
+    /// Prepares for a transaction of the client, or a request with `transaction`.
+    pub(crate) fn begin_transaction(&mut self) {
+        self.tracker.divide();
+        self.transaction.deferred_keys = None;
     }
 
     fn run_savepoint(&mut self, connection: &Connection, scope: Scope) -> Result<(), Failure> {
@@ -71,14 +78,41 @@ impl Executor {
     }
 
     /// Checks the deferred foreign keys of the client's transaction.
-    fn check_commit(&self, connection: &Connection) -> Result<(), Failure> {
-        let keys = self.transaction.deferred_keys.as_ref();
-        if let Some(keys) = keys.filter(|_| self.has_open_transaction()) {
+    pub(crate) fn check_commit(&self, connection: &Connection) -> Result<(), Failure> {
+        if let Some(keys) = &self.transaction.deferred_keys {
             // Only statements that run on behalf of a client can be cancelled.
             self.guard.set_running(Mode::Write);
-            keys.check(connection, self.page_check.as_ref())?;
+            let checked = keys.check(connection, self.page_check.as_ref());
+            self.guard.set_mode(Mode::Server);
+            checked?;
         }
         self.settings.check_foreign_keys(connection)
+    }
+
+    /// Rolls back the client's transaction after `failure`, unless the client is a session, which
+    /// can react to the error. Returns the error to report.
+    pub(super) fn end_failed_text(
+        &mut self,
+        connection: &Connection,
+        scope: Scope,
+        failure: Failure,
+    ) -> Failure {
+        if self.is_aborted(connection) {
+            self.undone = Some(self.counters.current());
+        }
+        // The caller of a load rolls back, which unlike a savepoint needs no memory.
+        let stays_open = scope.rows.is_session() || matches!(self.may_abort, MayAbort::Always);
+        if stays_open && !connection.is_autocommit() {
+            return failure;
+        }
+        let undone = self
+            .transaction
+            .abandon(connection, &mut self.control, &mut self.counters);
+        // If that has failed, the whole batch was rolled back instead.
+        undone
+            .err()
+            .filter(|_| !connection.is_autocommit())
+            .unwrap_or(failure)
     }
 
     /// Returns whether the client has an explicit transaction open.
@@ -89,6 +123,11 @@ impl Executor {
     /// Returns whether SQLite has rolled back a transaction that should still be open.
     pub(super) fn is_aborted(&self, connection: &Connection) -> bool {
         (self.in_batch || self.has_open_transaction()) && connection.is_autocommit()
+    }
+
+    /// Starts a request of rqlite's API, which sees no counter of an earlier one.
+    pub(crate) fn begin_request(&mut self) {
+        self.counters = CounterTracker::new();
     }
 
     /// Releases the savepoints that a request with `transaction` left open, keeping their changes.

@@ -383,7 +383,7 @@ impl Keyword {
     }
 
     /// Whether the statement can update the change counters. Creating a virtual table runs such
-    /// statements internally, and rqlite reports their counters too.
+    /// statements internally.
     pub(crate) fn sets_counters(self) -> bool {
         matches!(self, Self::Change | Self::With | Self::DefineVirtual)
     }
@@ -497,17 +497,6 @@ pub(crate) fn writes_schema(sql: &str) -> bool {
         && starts(sql).any(|mut tokens| {
             tokens.next().is_some_and(|token| token.is_word("PRAGMA"))
                 && pragma(tokens).is_some_and(|(name, _, _)| name == "writable_schema")
-        })
-}
-
-/// Whether any statement of `sql` assigns to `PRAGMA foreign_keys`.
-pub(crate) fn sets_foreign_keys(sql: &str) -> bool {
-    mentions(sql, b"foreign_keys")
-        && starts(sql).any(|mut tokens| {
-            tokens.next().is_some_and(|token| token.is_word("PRAGMA"))
-                && pragma(tokens).is_some_and(|(name, next, _)| {
-                    name == "foreign_keys" && matches!(next, Some(Token::Symbol(b'=' | b'(')))
-                })
         })
 }
 

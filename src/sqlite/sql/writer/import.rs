@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::functions::vector::index;
 use crate::guard::authorizer::Mode;
 use crate::guard::patterns::Lengths;
-use crate::load::script::{Script, Summary, has_strict_quotes};
+use crate::load::script::{Script, Summary};
 use crate::load::tables::Tables;
 use crate::load::violations::Violations;
 use crate::results::reply::{Outcome, Reply, StatementResult};
@@ -23,12 +23,22 @@ use crate::results::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::schema::{schema_size, shadow_dependents};
 use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
+use crate::text::quotes::{self, Quotes};
 use crate::text::tokens::{self, Keyword};
 use crate::values::{RequestKind, Statement};
 
+/// A load that adds to the database.
+#[derive(Debug)]
+pub struct Import {
+    /// What it adds.
+    pub content: ImportContent,
+    /// Whether it starts with foreign keys on.
+    pub foreign_keys: bool,
+}
+
 /// The content that a load adds to the database.
 #[derive(Debug)]
-pub enum Import {
+pub enum ImportContent {
     /// SQL statements. Their own transactions become savepoints.
     Script(Script),
     /// Tables of another database.
@@ -40,7 +50,7 @@ const SCOPE: Scope = Scope {
     timeout: None,
     is_transaction: false,
     has_only_assignments: false,
-    has_strict_quotes: false,
+    quotes: Quotes::Checked,
     stops_at_vacuum: false,
     statements_max: usize::MAX,
     rows: RowFormat::Rqlite {
@@ -58,7 +68,8 @@ pub(super) fn apply_checked(
     let mut baseline = None;
     loop {
         executor.reset_request(connection)?;
-        let foreign_keys = executor.settings.foreign_keys;
+        executor.begin_request();
+        let foreign_keys = import.foreign_keys;
         executor.settings.enforce_foreign_keys(connection, false)?;
         executor.begin_write(connection)?;
         executor.tracker.keep_undivided();
@@ -70,17 +81,19 @@ pub(super) fn apply_checked(
             last_insert_id: 0,
             rows_affected: 0,
         };
-        let summary = match import {
-            Import::Script(script) => {
+        let summary = match &import.content {
+            ImportContent::Script(script) => {
                 apply_script(executor, connection, script, foreign_keys, &mut result)
             }
-            Import::Tables(tables) => Arc::clone(&executor.guard)
+            ImportContent::Tables(tables) => Arc::clone(&executor.guard)
                 .heap
                 .charge(|| apply_tables(executor, connection, tables, foreign_keys)),
         };
         let written = executor.guard.take_written_tables();
         let mut summary = summary?;
-        if matches!(import, Import::Script(_)) && !existing.contains(index::LIBSQL_CATALOG) {
+        if matches!(import.content, ImportContent::Script(_))
+            && !existing.contains(index::LIBSQL_CATALOG)
+        {
             drop_libsql_tables(executor, connection)?;
         }
         if let Some(loss) = temporary_loss(&executor.guard, connection, &[])? {
@@ -142,22 +155,18 @@ fn apply_script(
             return Err(cancelled());
         }
         let sql = &statement.sql;
-        let scope = Scope {
-            has_strict_quotes: has_strict_quotes(sql),
-            ..SCOPE
-        };
         let sql_bytes_max = executor.limits.sql_bytes_max;
         let is_long = i32::try_from(statement.weight()).is_ok_and(|bytes| bytes > sql_bytes_max);
         if is_long && tokens::keyword(sql) == Keyword::Change {
-            executor
-                .settings
-                .set_strict_quotes(connection, scope.has_strict_quotes)?;
-            apply_long_statement(executor, connection, statement)?;
+            let text = (Keyword::Change, sql.as_str());
+            *result = executor.with_request_counters(connection, text, |executor| {
+                apply_long_statement(executor, connection, statement)
+            })?;
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
         executor.may_abort = MayAbort::Always;
-        let (outcome, failure) = executor.run(connection, statement, scope, &mut space);
+        let (outcome, failure) = executor.run(connection, statement, SCOPE, &mut space);
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
         // The reply to a forwarded load cannot carry spilled rows.
@@ -173,9 +182,13 @@ fn apply_long_statement(
     executor: &mut Executor,
     connection: &Connection,
     statement: &Statement,
-) -> Result<(), Failure> {
+) -> Result<StatementResult, Failure> {
     executor.update_protection(connection)?;
-    let sql = terminate(&statement.sql)?;
+    executor.settings.set_strict_quotes(connection, false)?;
+    let checked = quotes::with_backticks(&statement.sql);
+    let sql = terminate(checked.as_deref().unwrap_or(&statement.sql))?;
+    executor.was_read = false;
+    executor.counters.publish(connection);
     let guard = &executor.guard;
     let limits = &executor.limits;
     guard.set_mode(Mode::Write);
@@ -190,7 +203,9 @@ fn apply_long_statement(
         run_with(prepared, &statement.parameters)
     });
     guard.set_mode(Mode::Server);
-    limits.set_all(connection).and(result)
+    limits.set_all(connection).and(result)?;
+    executor.counters.record(connection);
+    Ok(executor.counters.current().into())
 }
 
 fn apply_tables(

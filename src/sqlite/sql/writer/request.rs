@@ -1,18 +1,15 @@
 //! Runs one request inside the transaction of its batch.
 
-use std::time::Duration;
+use rusqlite::Connection;
 
-use rusqlite::{Connection, ffi};
-
+use super::failed_transaction::FailedTransaction;
 use super::skips::{Skip, SkippedStatement, Skips};
 use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
-use crate::results::reply::{Outcome, Reply, StatementResult};
+use crate::results::reply::{Reply, StatementResult};
 use crate::statement::settings::RequestPragmas;
 use crate::statement::{Executor, TextPosition};
-use crate::text::splitter::split_statements;
-use crate::text::tokens::{self, Keyword, Token, Tokens};
 
 /// One run of a request of rqlite's API.
 pub(super) struct RequestRun<'a> {
@@ -49,11 +46,13 @@ impl RequestRun<'_> {
         if let Some(reply) = reject_request(self.executor, request) {
             return Ok(Ok(reply));
         }
-        if let Some(parts) = &mut self.parts {
+        let resumed = self.parts.as_mut().and_then(|parts| {
             parts.stop = None;
-            if let Some(pragmas) = parts.pragmas {
-                self.executor.settings.resume(connection, pragmas)?;
-            }
+            parts.pragmas
+        });
+        match resumed {
+            Some(pragmas) => self.executor.settings.resume(connection, pragmas)?,
+            None => self.executor.begin_request(),
         }
         if request.transaction {
             self.run_transaction()
@@ -62,7 +61,8 @@ impl RequestRun<'_> {
         }
     }
 
-    /// Runs a request without `transaction`, whose texts succeed and fail separately.
+    /// Runs a request without `transaction`, whose texts succeed and fail separately, except
+    /// within an explicit transaction.
     fn run_each_text(
         mut self,
         number: usize,
@@ -72,8 +72,7 @@ impl RequestRun<'_> {
         let request = self.request;
         // The texts of the open explicit transaction, which must all be skipped if it is aborted.
         let mut open = Vec::new();
-        // Whether the server has rolled back a transaction that the client has not ended yet.
-        let mut is_lost = false;
+        let mut failed = FailedTransaction::new(&request.statements);
         let mut space = self.executor.result_space();
         let mut reply = Reply::default();
         let mut request_scope = scope_of(request);
@@ -85,9 +84,8 @@ impl RequestRun<'_> {
             if statement.sql.is_empty() {
                 continue;
             }
-            if is_lost {
-                is_lost = !ends_transaction(&statement.sql);
-                reply.outcomes.push(not_run());
+            if let Some(outcome) = failed.not_run(index) {
+                reply.outcomes.push(outcome);
                 continue;
             }
             let skipped = skips.statements.get(&(number, index));
@@ -103,12 +101,6 @@ impl RequestRun<'_> {
                 break;
             }
             let is_aborted = connection.is_autocommit();
-            // Only `OR ROLLBACK` and `RAISE(ROLLBACK)` make a constraint abort the transaction.
-            let is_requested =
-                is_aborted && failure.is_some_and(|it| it.code & 0xff == ffi::SQLITE_CONSTRAINT);
-            is_lost = self.executor.has_lost_transaction
-                && !is_requested
-                && !ends_transaction(&statement.sql);
             if self.executor.statements_kept.is_some() {
                 open.clear();
             }
@@ -117,7 +109,6 @@ impl RequestRun<'_> {
                     outcome: outcome.clone(),
                     counters: self.executor.counters.current(),
                     statements_kept: self.executor.statements_kept.unwrap_or(0),
-                    is_lost,
                 };
                 open.push((index, skipped));
             } else {
@@ -128,12 +119,11 @@ impl RequestRun<'_> {
             }
             if let Some(skipped) = skipped {
                 outcome = skipped.outcome.clone();
-                is_lost = skipped.is_lost;
                 self.executor.counters.restore(skipped.counters);
             }
+            failed.record(index, &outcome);
             reply.outcomes.push(outcome);
         }
-        self.executor.settings.persist_foreign_keys();
         self.executor.end_request(connection, &mut reply.outcomes)?;
         self.check_temporary_objects(reply)
     }
@@ -160,8 +150,7 @@ impl RequestRun<'_> {
     fn run_transaction(self) -> Result<Result<Reply, Skip>, Failure> {
         let connection = self.connection;
         let request = self.request;
-        let before = self.executor.counters.current();
-        self.executor.tracker.divide();
+        self.executor.begin_transaction();
         self.executor.control.open_savepoint()?;
         let (mut reply, failure) = run_texts(self.executor, connection, request, request.kind);
         check_space(failure.as_ref())?;
@@ -169,7 +158,7 @@ impl RequestRun<'_> {
             return Ok(Err(Skip::Request(reply)));
         }
         let mut has_failed = failure.is_some() || self.executor.is_cancelled();
-        if !has_failed && let Err(failure) = self.executor.settings.check_foreign_keys(connection) {
+        if !has_failed && let Err(failure) = self.executor.check_commit(connection) {
             has_failed = true;
             reply = Reply::failed(failure);
         }
@@ -179,35 +168,11 @@ impl RequestRun<'_> {
                 Err(_) if connection.is_autocommit() => return Ok(Err(Skip::Request(reply))),
                 undone => undone?,
             }
-            self.executor.counters.restore(before);
         } else {
             self.executor.release_request()?;
             self.executor.end_request(connection, &mut [])?;
             self.executor.control.release_savepoint()?;
         }
         self.check_temporary_objects(reply)
-    }
-}
-
-/// Whether the last statement of `sql` that controls a transaction is a plain COMMIT or ROLLBACK.
-fn ends_transaction(sql: &str) -> bool {
-    let controls = split_statements(sql).filter(|it| tokens::keyword(it).is_control());
-    controls.last().is_some_and(|last| {
-        let mut tokens = Tokens::new(last).filter(|token| *token != Token::Symbol(b';'));
-        matches!(tokens::keyword(last), Keyword::Commit | Keyword::Rollback)
-            && tokens
-                .nth(1)
-                .is_none_or(|token| token.is_word("TRANSACTION"))
-            && tokens.next().is_none()
-    })
-}
-
-/// The outcome of a text that belongs to a transaction that the server has rolled back.
-fn not_run() -> Outcome {
-    let message = "not run, because an earlier error has rolled back its transaction; \
-        run the whole transaction again";
-    Outcome {
-        result: StatementResult::Failed(Failure::new(ffi::SQLITE_ABORT, message).into()),
-        elapsed: Duration::ZERO,
     }
 }

@@ -27,8 +27,6 @@ pub(super) struct SkippedStatement {
     /// The number of leading statements of the text to rerun, because outside a batch they would
     /// have been committed before the abort.
     pub(super) statements_kept: usize,
-    /// Whether the text has left the client inside a transaction that no longer exists.
-    pub(super) is_lost: bool,
 }
 
 /// All skips of a batch, keyed by request index and, for texts, by index within the request.

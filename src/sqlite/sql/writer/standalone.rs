@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, ffi};
 
 use super::{
-    Attempt, BatchResult, Import, Member, Parts, SqlBatch, SqlCommit, Writer, cancelled_reply,
-    import, reject_request, scope_of, temporary_loss,
+    Attempt, BatchResult, Import, ImportContent, Member, Parts, SqlBatch, SqlCommit, Writer,
+    cancelled_reply, import, reject_request, scope_of, temporary_loss,
 };
 use crate::failure::{Failure, NO_SPACE, explain_full};
 use crate::guard::authorizer::Mode;
@@ -14,8 +14,8 @@ use crate::guard::cancellation::{CancelToken, Transition};
 use crate::guard::run_time::time_limit_exceeded;
 use crate::program::{Program, RqliteProgram};
 use crate::results::reply::{Outcome, Reply, StatementResult};
-use crate::statement::counters::CounterTracker;
 use crate::statement::{parameters, temporary};
+use crate::text::quotes::Quotes;
 use crate::text::tokens::{self, Keyword};
 use crate::values::Statement;
 use wallaby_pages::CommitDecision;
@@ -63,7 +63,6 @@ impl Writer {
         self.executor.tracker.discard();
         if decision? == CommitDecision::Release && replace {
             self.distrust_schema();
-            self.executor.counters = CounterTracker::new();
         }
         Ok(())
     }
@@ -77,9 +76,9 @@ impl Writer {
         before_commit: &dyn Fn(&[Reply]),
     ) -> BatchResult {
         self.ran_out_of_space = false;
-        let counters = self.executor.counters.current();
         let mut reply = Reply::default();
-        let attempt = if matches!(import, Import::Script(script) if script.has_disallowed_pragma) {
+        let attempt = if matches!(&import.content, ImportContent::Script(script) if script.has_disallowed_pragma)
+        {
             Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
         } else {
             self.executor.set_cancel_token(Some(cancel_token));
@@ -125,7 +124,6 @@ impl Writer {
             }
             _ => {}
         }
-        self.executor.counters.restore(counters);
         BatchResult::single(reply, sql_commit)
     }
 
@@ -180,14 +178,12 @@ impl Writer {
                 reply.error = exceeded().map(|limit| time_limit_exceeded(limit).into());
                 break;
             }
-            let before = self.executor.counters.current();
             let mut end = if tokens::keyword(&first.sql) == Keyword::Vacuum {
                 self.run_vacuum(connection, cancel_token, &mut rest)
             } else {
                 self.run_part(connection, cancel_token, &mut rest)
             };
             if end.sql_commit != SqlCommit::Done {
-                self.executor.counters.restore(before);
                 let sql_commit = SqlCommit::Rejected { partial: !is_first };
                 return BatchResult::single(Reply::default(), sql_commit);
             }
@@ -209,7 +205,7 @@ impl Writer {
         let program = Program::Rqlite(rest.clone());
         let batch = SqlBatch {
             requests: &[Member::new(&program, cancel_token)],
-            before_commit: &|_, _| {},
+            before_commit: &|_| {},
         };
         let end = self.run_batch(connection, batch);
         let parts = self.parts.get_or_insert_default();
@@ -245,7 +241,7 @@ impl Writer {
         }
         let mut scope = scope_of(rest);
         // VACUUM repeats the definitions in the schema, which may have such strings.
-        scope.has_strict_quotes = false;
+        scope.quotes = Quotes::Lenient;
         let text = &mut rest.statements[0];
         let later_bytes = tokens::statements(&text.sql).nth(1).map_or(0, str::len);
         let vacuum = Statement {

@@ -176,7 +176,7 @@ impl Trial {
             self.cluster.wait_leader(),
             LoadOptions {
                 tables,
-                replace: None,
+                ..LoadOptions::default()
             },
         );
         let pending = self.cluster.at(node, |node| load(node, backup, options));

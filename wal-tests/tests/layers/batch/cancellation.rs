@@ -68,7 +68,7 @@ fn cancelled_request_rolls_back_only_itself() {
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
             &members(&programs(&batch), &cancel_tokens),
-            &|_, _| {},
+            &|_| {},
         );
         assert!(
             canceller.join().unwrap(),
@@ -111,7 +111,7 @@ fn error_is_discarded_with_conflicting_row() {
     let run = fixture.writer.run_cancellable(
         &fixture.connection,
         &members(&programs(&batch), &cancel_tokens),
-        &|_, _| {},
+        &|_| {},
     );
     assert_eq!(
         canceller.join().unwrap(),
@@ -141,7 +141,7 @@ fn many_cancellations_need_bounded_reruns() {
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
         &members(&programs(&batch), &cancel_tokens),
-        &|_, _| {},
+        &|_| {},
     );
     assert!(canceller.join().unwrap());
     assert_eq!(
@@ -169,7 +169,7 @@ fn request_cancelled_before_start_does_not_run() {
         let end = fixture.writer.run_cancellable(
             &fixture.connection,
             &members(&programs(&batch), &cancel_tokens),
-            &|_, _| {},
+            &|_| {},
         );
         assert_eq!(end.replies.len(), 1);
         assert!(end.replies[0].error.is_some());
@@ -201,7 +201,7 @@ fn partially_committed_request_cannot_be_undone() {
     let end = fixture.writer.run_cancellable(
         &fixture.connection,
         &members(&programs(&batch), &cancel_tokens),
-        &|_, _| {},
+        &|_| {},
     );
     assert!(
         !told.try_recv().unwrap(),

@@ -255,7 +255,7 @@ fn has_temporary_objects(statements: &[Statement]) -> bool {
 }
 
 /// Inserts transaction control statements at random, usually unbalanced. Each gets its own text,
-/// because a failing text rolls back a transaction that it began, which plain SQLite does not do.
+/// which the oracle can follow.
 fn add_transactions(random: &mut Random, statements: &mut Vec<Statement>, in_transaction: bool) {
     let words = [
         "SAVEPOINT s",
@@ -302,14 +302,15 @@ const LEFT_OPEN: &str = "rolled back, because the request left its transaction o
 /// A reply without its timings.
 type Results = (Vec<StatementResult>, Option<String>);
 
-/// Plain SQLite, plus a model of Wallaby's rules for the change counters.
+const NOT_RUN: &str = "not run, because an earlier error has rolled back its transaction; run the \
+    whole transaction again";
+
+/// Plain SQLite, plus a model of Wallaby's rules for the change counters and for an error in a
+/// transaction.
 struct Oracle {
     connection: Connection,
-    id: i64,
-    changes: u64,
-    /// For each open nesting level, the savepoint name (`None` for BEGIN) and the counters at its
-    /// start.
-    levels: Vec<(Option<String>, (i64, u64))>,
+    /// For each nesting level that the request has opened, the savepoint name, or `None` for BEGIN.
+    levels: Vec<Option<String>>,
 }
 
 impl Oracle {
@@ -321,8 +322,6 @@ impl Oracle {
             .unwrap();
         Self {
             connection,
-            id: 0,
-            changes: 0,
             levels: Vec::new(),
         }
     }
@@ -332,7 +331,7 @@ impl Oracle {
         if !has_temporary_objects(&request.statements) {
             return self.run_statements(request);
         }
-        let before = (copy(&self.connection), self.id, self.changes);
+        let before = copy(&self.connection);
         let mut results = self.run_statements(request);
         let is_lost = "SELECT count(*) FROM temp.sqlite_schema \
             WHERE type = 'trigger' OR name IN (SELECT name FROM main.sqlite_schema)";
@@ -341,7 +340,7 @@ impl Oracle {
             .query_row(is_lost, [], |row| row.get(0))
             .unwrap()
         {
-            (self.connection, self.id, self.changes) = before;
+            self.connection = before;
             for result in &mut results.0 {
                 if !matches!(result, StatementResult::Failed(_)) {
                     *result = failed(LOST);
@@ -354,7 +353,6 @@ impl Oracle {
     }
 
     fn run_statements(&mut self, request: &RqliteProgram) -> Results {
-        let before = (self.id, self.changes);
         let mut results = Vec::new();
         if request.transaction {
             self.connection.execute_batch("BEGIN").unwrap();
@@ -364,102 +362,70 @@ impl Oracle {
             if self.levels.is_empty() {
                 first_open = results.len();
             }
-            let mut result = self.run_text(&statement.sql, request.kind);
-            self.follow(&statement.sql, &mut result);
+            let result = if !self.levels.is_empty() && self.connection.is_autocommit() {
+                Err(NOT_RUN.to_owned())
+            } else {
+                self.run_text(&statement.sql, request.kind)
+            };
+            self.follow(&statement.sql);
             let is_failed = result.is_err();
-            results.push(result.unwrap_or_else(|message| failed(&message)));
+            results.push(result.unwrap_or_else(|message| {
+                let is_spanning = message.ends_with("no transaction is active");
+                failed(if is_spanning { SPANNING } else { &message })
+            }));
+            if is_failed && !self.connection.is_autocommit() {
+                self.connection.execute_batch("ROLLBACK").unwrap();
+            }
             if is_failed && request.transaction {
-                if !self.connection.is_autocommit() {
-                    self.connection.execute_batch("ROLLBACK").unwrap();
-                }
-                (self.id, self.changes) = before;
                 self.levels.clear();
                 return (results, None);
             }
         }
         if !request.transaction && !self.connection.is_autocommit() {
             self.connection.execute_batch("ROLLBACK").unwrap();
-            (self.id, self.changes) = self.levels[0].1;
-            for result in &mut results[first_open..] {
-                if !matches!(result, StatementResult::Failed(_)) {
-                    *result = failed(LEFT_OPEN);
-                }
-            }
+            results[first_open..].fill(failed(LEFT_OPEN));
         }
         self.levels.clear();
         if request.transaction
             && let Err(error) = self.connection.execute_batch("COMMIT")
         {
             self.connection.execute_batch("ROLLBACK").unwrap();
-            (self.id, self.changes) = before;
             return (Vec::new(), Some(message(&error)));
         }
         (results, None)
     }
 
-    /// Tracks the open levels, and replaces SQLite's messages and counters with Wallaby's.
-    fn follow(&mut self, sql: &str, result: &mut Result<StatementResult, String>) {
-        if let Err(message) = result {
-            if message.ends_with("no transaction is active") {
-                SPANNING.clone_into(message);
-            }
-            if let Some((_, before)) = self.levels.first()
-                && self.connection.is_autocommit()
-            {
-                (self.id, self.changes) = *before;
-                self.levels.clear();
-            }
-            return;
+    /// Tracks the levels that the client has written, whether or not their statements ran.
+    fn follow(&mut self, sql: &str) {
+        let name = Some(sql.rsplit(' ').next().unwrap().to_ascii_lowercase());
+        let level = self.levels.iter().rposition(|level| *level == name);
+        match (sql, level) {
+            ("BEGIN", _) if self.levels.is_empty() => self.levels.push(None),
+            ("COMMIT" | "ROLLBACK", _) => self.levels.clear(),
+            _ if sql.starts_with("SAVEPOINT ") => self.levels.push(name),
+            (_, Some(level)) if sql.starts_with("RELEASE ") => self.levels.truncate(level),
+            (_, Some(level)) if sql.starts_with("ROLLBACK TO ") => self.levels.truncate(level + 1),
+            _ => {}
         }
-        let name = sql.rsplit(' ').next().unwrap().to_ascii_lowercase();
-        let level = self
-            .levels
-            .iter()
-            .rposition(|(level, _)| level.as_ref() == Some(&name));
-        let now = (self.id, self.changes);
-        match sql {
-            "BEGIN" => self.levels.push((None, now)),
-            "COMMIT" => self.levels.clear(),
-            "ROLLBACK" => {
-                (self.id, self.changes) = self.levels[0].1;
-                self.levels.clear();
-            }
-            _ if sql.starts_with("SAVEPOINT ") => self.levels.push((Some(name), now)),
-            _ if sql.starts_with("RELEASE ") => self.levels.truncate(level.unwrap()),
-            _ if sql.starts_with("ROLLBACK TO ") => {
-                (self.id, self.changes) = self.levels[level.unwrap()].1;
-                self.levels.truncate(level.unwrap() + 1);
-            }
-            _ => return,
-        }
-        *result = Ok(StatementResult::Written {
-            last_insert_id: self.id,
-            rows_affected: i64::try_from(self.changes).unwrap(),
-        });
     }
 
     fn run_text(&mut self, sql: &str, kind: RequestKind) -> Result<StatementResult, String> {
+        const NONE: i64 = i64::MIN;
         let mut result = None;
+        let (mut id, mut changes) = (0, 0);
         let connection = &self.connection;
         for text in sql.trim_end_matches(';').split("; ") {
             // After a failed ALTER, SQLite reloads its schema only when a statement runs.
             let refresh = "SELECT 1 FROM sqlite_schema LIMIT 0";
             connection.execute_batch(refresh).unwrap();
             let mut statement = connection.prepare(text).map_err(|error| message(&error))?;
-            let is_change = [
-                "INSERT",
-                "REPLACE",
-                "UPDATE",
-                "DELETE",
-                "WITH",
-                "CREATE VIRTUAL",
-            ]
-            .iter()
-            .any(|word| text.starts_with(word));
+            let is_change = ["INSERT", "REPLACE", "UPDATE", "DELETE", "WITH"]
+                .iter()
+                .any(|word| text.starts_with(word));
             let wants_rows = statement.column_count() > 0
                 && (kind == RequestKind::Unified || !statement.readonly());
             // SAFETY: the connection is open and used by this thread alone.
-            unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), self.id) };
+            unsafe { ffi::sqlite3_set_last_insert_rowid(connection.handle(), NONE) };
             let mut values = Vec::new();
             let mut rows = statement.raw_query();
             let failure = loop {
@@ -475,8 +441,10 @@ impl Oracle {
             };
             drop(rows);
             if is_change {
-                self.id = connection.last_insert_rowid();
-                self.changes = connection.changes();
+                changes = connection.changes();
+                if connection.last_insert_rowid() != NONE && text.contains("INTO") {
+                    id = connection.last_insert_rowid();
+                }
             }
             if let Some(failure) = failure {
                 return Err(failure);
@@ -491,8 +459,8 @@ impl Oracle {
                 })
             } else {
                 StatementResult::Written {
-                    last_insert_id: self.id,
-                    rows_affected: self.changes as i64,
+                    last_insert_id: id,
+                    rows_affected: changes as i64,
                 }
             });
         }
@@ -568,19 +536,6 @@ fn content(connection: &Connection) -> Vec<Vec<Vec<Value>>> {
     content
 }
 
-/// Zeroes the counters, for cases in which plain SQLite cannot predict them (see `run_seed`).
-fn without_counters(results: &mut Results) {
-    for result in &mut results.0 {
-        if let StatementResult::Written {
-            last_insert_id,
-            rows_affected,
-        } = result
-        {
-            (*last_insert_id, *rows_affected) = (0, 0);
-        }
-    }
-}
-
 fn run_seed(seed: u64) -> u32 {
     let mut random = Random::new(seed);
     let foreign_keys = random.chance(50);
@@ -608,7 +563,7 @@ fn run_seed(seed: u64) -> u32 {
             replies.extend(end.replies);
         }
         for (request, reply) in batch.iter().zip(replies) {
-            let mut expected = oracle.run(request);
+            let expected = oracle.run(request);
             let mut got: Results = (
                 reply
                     .outcomes
@@ -618,12 +573,6 @@ fn run_seed(seed: u64) -> u32 {
                 reply.error.map(|error| error.message),
             );
             got.0.iter_mut().for_each(simplify);
-            // When a deferred foreign key fails a single statement, Wallaby rolls back to a
-            // savepoint and restores the counters. Plain SQLite does not.
-            if foreign_keys {
-                without_counters(&mut expected);
-                without_counters(&mut got);
-            }
             assert_eq!(got, expected, "seed {seed}, batch {number}, {request:#?}");
         }
         // The writer must not use its connection here, which would refresh its schema.

@@ -65,7 +65,7 @@ impl CountingBatch {
         let end = writer.run_cancellable(
             connection,
             &members(&programs(&batch), &self.cancel_tokens),
-            &|_, _| {},
+            &|_| {},
         );
         assert_eq!(end.replies.len(), 4);
         [0, 1, 2, 3].map(|request| self.runs[request].load(Ordering::Relaxed))
@@ -140,7 +140,7 @@ fn endless_request_does_not_block_earlier_ones() {
         let end = fixture.writer.run_cancellable(
             connection,
             &members(&programs(&batch), &cancel_tokens),
-            &|_, _| {},
+            &|_| {},
         );
         assert!(
             !cancel_tokens[1].is_cancelled(),

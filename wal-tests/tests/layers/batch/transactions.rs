@@ -1,7 +1,7 @@
 //! Explicit client transactions, which may span the SQL texts of one request but never several
 //! requests.
 
-use wallaby_sql::{Reply, RqliteProgram, StatementResult, Value};
+use wallaby_sql::{Quotes, Reply, RqliteProgram, StatementResult, Value};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,
@@ -106,7 +106,7 @@ fn transaction_within_one_text() {
             (&["INSERT INTO foo VALUES (5, 'f'); COMMIT"], spanning()),
             (
                 &["BEGIN; INSERT INTO foo VALUES (6, 'g'); ROLLBACK"],
-                vec![written(5, 1)],
+                vec![written(0, 0)],
             ),
             (
                 &["BEGIN; BEGIN; COMMIT"],
@@ -154,22 +154,27 @@ fn transaction_spans_texts_of_one_request() {
         &[
             (
                 &["BEGIN", "INSERT INTO foo VALUES (1, 'a')", "COMMIT"],
-                vec![written(0, 0), written(1, 1), written(1, 1)],
+                vec![written(0, 0), written(1, 1), written(0, 0)],
             ),
             (
-                // As in SQLite, only the failed statement is rolled back.
                 &[
                     "BEGIN",
                     "INSERT INTO foo VALUES (2, 'b')",
                     "INSERT INTO foo VALUES (1, 'c')",
-                    "INSERT INTO foo VALUES (3, 'c'); nonsense",
-                    "COMMIT; INSERT INTO foo VALUES (4, 'd')",
+                    "ROLLBACK TO s",
+                    "COMMIT nonsense",
+                    "INSERT INTO foo VALUES (3, 'c')",
+                    "END TRANSACTION",
+                    "INSERT INTO foo VALUES (4, 'd')",
                 ],
                 vec![
-                    written(1, 1),
+                    written(0, 0),
                     written(2, 1),
                     failed("UNIQUE constraint failed: foo.id"),
-                    failed("near \"nonsense\": syntax error"),
+                    failed(NOT_RUN),
+                    failed(NOT_RUN),
+                    failed(NOT_RUN),
+                    failed(NOT_RUN),
                     written(4, 1),
                 ],
             ),
@@ -180,32 +185,32 @@ fn transaction_spans_texts_of_one_request() {
                     "ROLLBACK",
                     "INSERT INTO foo VALUES (6, 'f')",
                 ],
-                vec![written(4, 1), written(5, 1), written(4, 1), written(6, 1)],
+                vec![written(0, 0), written(5, 1), written(0, 0), written(6, 1)],
             ),
             (
-                // Writes before the transaction are kept, and a failed statement keeps its own
-                // error.
+                // Writes before the transaction are kept.
                 &[
                     "INSERT INTO foo VALUES (7, 'g')",
                     "BEGIN",
                     "INSERT INTO foo VALUES (8, 'h')",
-                    "INSERT INTO foo VALUES (1, 'i')",
-                    "SELECT 1",
                 ],
+                vec![written(7, 1), failed(LEFT_OPEN), failed(LEFT_OPEN)],
+            ),
+            (
+                // The statements after a BEGIN rely on it, even if it has not run.
+                &["nonsense; BEGIN", "DELETE FROM foo", "COMMIT"],
                 vec![
-                    written(7, 1),
-                    failed(LEFT_OPEN),
-                    failed(LEFT_OPEN),
-                    failed("UNIQUE constraint failed: foo.id"),
-                    failed(LEFT_OPEN),
+                    failed("near \"nonsense\": syntax error"),
+                    failed(NOT_RUN),
+                    failed(NOT_RUN),
                 ],
             ),
-            (&["SELECT 1"], vec![written(7, 1)]),
+            (&["SELECT 1"], vec![written(0, 0)]),
         ],
     );
     assert_eq!(
         fixture.committed("SELECT id FROM foo ORDER BY id"),
-        [1, 2, 3, 4, 6, 7]
+        [1, 4, 6, 7]
     );
 }
 
@@ -224,7 +229,7 @@ fn text_can_commit_and_begin_again() {
                 vec![
                     written(0, 0),
                     written(9, 1),
-                    written(9, 1),
+                    written(0, 0),
                     failed(SPANNING),
                 ],
             ),
@@ -262,12 +267,12 @@ fn savepoints_nest_by_name() {
                 vec![
                     written(0, 0),
                     written(1, 1),
-                    written(1, 1),
+                    written(0, 0),
                     written(2, 1),
-                    written(1, 1),
+                    written(0, 0),
                     written(3, 1),
-                    written(3, 1),
-                    written(3, 1),
+                    written(0, 0),
+                    written(0, 0),
                 ],
             ),
             (
@@ -281,11 +286,11 @@ fn savepoints_nest_by_name() {
                     "SAVEPOINT t; SAVEPOINT u; RELEASE s; COMMIT",
                 ],
                 vec![
-                    written(3, 1),
+                    written(0, 0),
                     written(2, 1),
-                    written(3, 1),
+                    written(0, 0),
                     written(4, 1),
-                    written(4, 1),
+                    written(0, 0),
                 ],
             ),
             (
@@ -295,7 +300,7 @@ fn savepoints_nest_by_name() {
                     "ROLLBACK TRANSACTION TO SAVEPOINT s",
                     "COMMIT",
                 ],
-                vec![written(4, 1), written(5, 1), written(4, 1), written(4, 1)],
+                vec![written(0, 0), written(5, 1), written(0, 0), written(0, 0)],
             ),
             (
                 &["BEGIN; RELEASE s; END", "SAVEPOINT x; RELEASE y"],
@@ -358,16 +363,16 @@ fn abort_rolls_back_only_the_client_transaction() {
             written(4, 1),
             written(5, 1),
             failed("sprung"),
-            written(5, 1),
-            failed(SPANNING),
+            failed(NOT_RUN),
+            failed(NOT_RUN),
         ]
     );
-    assert_eq!(only(&replies[2]), written(6, 1));
-    let names = "SELECT count(*) FROM foo WHERE name IN ('a', 'b', 'c', 'e', 'f')";
-    assert_eq!(fixture.committed(names), [5]);
+    assert_eq!(only(&replies[2]), written(5, 1));
+    let names = "SELECT count(*) FROM foo WHERE name IN ('a', 'b', 'c', 'f')";
+    assert_eq!(fixture.committed(names), [4]);
     assert_eq!(
         fixture.committed("SELECT count(*) FROM foo"),
-        [6],
+        [5],
         "'d' must be rolled back and 'taken' kept"
     );
 }
@@ -396,8 +401,6 @@ fn dump_loads_with_foreign_keys_enforced() {
             };
             let orphan = || execute(&["INSERT INTO child VALUES (9, 99)"]);
             let mut replies = fixture.run(std::slice::from_ref(&request));
-            // The writer only reports the change. Storing it is up to its caller.
-            assert_eq!(fixture.writer.foreign_keys_requested(), Some(false));
             replies.extend(fixture.run(&[orphan()]));
             for result in results(&replies[0]) {
                 assert!(!matches!(result, StatementResult::Failed(_)), "{result:?}");
@@ -432,7 +435,7 @@ fn foreign_keys_pragma_is_scoped_to_its_request() {
                 violated(),
                 written(0, 0),
                 written(1, 1),
-                written(1, 1),
+                written(0, 0),
                 violated(),
             ],
         ),
@@ -443,7 +446,7 @@ fn foreign_keys_pragma_is_scoped_to_its_request() {
         // As in SQLite, the pragma has no effect inside a transaction.
         (
             vec!["BEGIN; PRAGMA foreign_keys=OFF", &one, "COMMIT"],
-            vec![written(0, 0), violated(), written(0, 0)],
+            vec![written(0, 0), violated(), failed(NOT_RUN)],
         ),
         (
             vec![off, "INSERT INTO trap VALUES (1)", &one],
@@ -456,7 +459,7 @@ fn foreign_keys_pragma_is_scoped_to_its_request() {
                 written(0, 0),
                 written(1, 1),
                 failed("sprung"),
-                written(2, 1),
+                failed(NOT_RUN),
             ],
         ),
         (vec![off, "VACUUM"], vec![written(0, 0), written(0, 0)]),
@@ -471,25 +474,76 @@ fn foreign_keys_pragma_is_scoped_to_its_request() {
     let reply = fixture
         .run(&[transaction(&["PRAGMA foreign_keys=OFF", &one])])
         .remove(0);
-    assert_eq!(results(&reply), [written(0, 0), violated()]);
+    assert_eq!(results(&reply), [written(0, 0), written(1, 1)]);
 }
 
 #[test]
-fn failed_recompile_leaves_counters_unchanged() {
-    let into_more = "INSERT INTO more VALUES (1)";
-    run(
-        "CREATE TABLE foo(id INTEGER PRIMARY KEY); CREATE TABLE more(a)",
+fn counters_belong_to_their_request() {
+    let order = "INSERT INTO foo VALUES (1)";
+    let line = "INSERT INTO line VALUES (last_insert_rowid())";
+    let no_rowid = || {
+        failed(
+            "last_insert_rowid() has no value, because this request has not inserted a row yet; \
+             send it in one request with the INSERT, or use the last_insert_id of that response",
+        )
+    };
+    let duplicate = || failed("UNIQUE constraint failed: foo.id");
+    let fixture = run(
+        "CREATE TABLE foo(id INTEGER PRIMARY KEY); CREATE TABLE line(foo);
+         CREATE TABLE keyed(k PRIMARY KEY) WITHOUT ROWID; CREATE VIRTUAL TABLE f USING fts5(w)",
         &[
-            (&[into_more], vec![written(1, 1)]),
-            (&["DELETE FROM foo"], vec![written(1, 0)]),
-            (&["DROP TABLE more"], vec![written(1, 0)]),
-            // SQLite does not roll back its change counters, but clients must not see that.
+            (&[order, line], vec![written(1, 1), written(1, 1)]),
+            (&[line], vec![no_rowid()]),
             (
-                &["BEGIN; INSERT INTO foo VALUES (5), (6); ROLLBACK"],
-                vec![written(1, 0)],
+                &["INSERT INTO foo VALUES (5), (1)", line],
+                vec![duplicate(), no_rowid()],
             ),
-            (&[into_more], vec![failed("no such table: more")]),
-            (&["BEGIN; COMMIT"], vec![written(1, 0)]),
+            (
+                &["INSERT OR IGNORE INTO foo VALUES (1)", line],
+                vec![written(0, 0), no_rowid()],
+            ),
+            (
+                &["INSERT INTO keyed VALUES (1)", line],
+                vec![written(0, 1), no_rowid()],
+            ),
+            (
+                &["BEGIN; INSERT INTO foo VALUES (6); ROLLBACK", line],
+                vec![written(0, 0), no_rowid()],
+            ),
+            (
+                &[
+                    "INSERT INTO f(rowid, w) VALUES (4, 'a')",
+                    "UPDATE f SET w = 'b'",
+                    "VACUUM",
+                    line,
+                ],
+                vec![written(4, 1), written(0, 1), written(0, 0), written(2, 1)],
+            ),
+            (
+                &["CREATE VIRTUAL TABLE g USING fts5(w)"],
+                vec![written(0, 0)],
+            ),
         ],
     );
+    assert_eq!(fixture.committed("SELECT foo FROM line"), [1, 4]);
+}
+
+#[test]
+fn cached_statement_does_not_turn_a_renamed_column_into_a_string() {
+    let mut fixture = Fixture::plain(&format!("{FOO}; INSERT INTO foo VALUES (1, 'a')"));
+    let delete = r#"DELETE FROM foo WHERE "name" <> 'a'"#;
+    let count = r#"SELECT count("name") FROM foo"#;
+    assert_eq!(fixture.one(delete), written(0, 0));
+    assert_eq!(fixture.rows(count).columns, [r#"count("name")"#]);
+    fixture.one("ALTER TABLE foo RENAME COLUMN name TO title");
+    let lenient = RqliteProgram {
+        quotes: Quotes::Lenient,
+        ..execute(&[r#"SELECT "name" FROM foo"#])
+    };
+    assert_eq!(only(&fixture.run(&[lenient])[0]), written(0, 0));
+    for sql in [delete, count, r#"SELECT "name" FROM foo"#] {
+        let result = format!("{:?}", fixture.one(sql));
+        assert!(result.contains("no such column"), "{sql}: {result}");
+    }
+    assert_eq!(fixture.committed("SELECT id FROM foo"), [1]);
 }

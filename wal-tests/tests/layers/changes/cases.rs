@@ -6,7 +6,8 @@ use std::path::Path;
 use rusqlite::Connection;
 use wal_tests::scratch;
 use wallaby_sql::{
-    CancelToken, CaptureLimits, Extensions, Import, Script, SessionState, StatementResult, Tables,
+    CancelToken, CaptureLimits, Extensions, Import, ImportContent, Script, SessionState,
+    StatementResult, Tables,
 };
 
 use super::fixture::{Commit, Fixture, request, segment};
@@ -150,13 +151,17 @@ fn load(fixture: &mut Fixture, command: &str, sql: &str) -> Vec<Commit> {
     }
     let import = match command {
         "load-file" => None,
-        "load-script" => Some(Import::Script(Script::scan(&path).unwrap())),
+        "load-script" => Some(ImportContent::Script(Script::scan(&path).unwrap())),
         "load-table-t" => {
             let tables = Tables::select(&path, &texts("t"), true, &Extensions::default());
-            Some(Import::Tables(tables.unwrap()))
+            Some(ImportContent::Tables(tables.unwrap()))
         }
         _ => panic!("unknown command {command}"),
     };
+    let import = import.map(|content| Import {
+        content,
+        foreign_keys: false,
+    });
     let (_, commits) = fixture.run(|leader| {
         let (writer, database) = (&mut leader.writer, &mut leader.database);
         let Some(import) = &import else {

@@ -91,7 +91,7 @@ impl Leader {
         self.writer.run_cancellable(
             connection,
             &crate::batch::fixture::members(batch, &[]),
-            &|_, _| {},
+            &|_| {},
         )
     }
 

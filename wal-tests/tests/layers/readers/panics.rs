@@ -78,6 +78,7 @@ fn reader_thread_survives_a_panic() {
         queue_max: 10,
         secure_delete: Arc::default(),
         foreign_keys: Arc::default(),
+        last_commit: Arc::default(),
         limits: Limits::default(),
         extensions: Extensions::default(),
         statistics: Arc::default(),

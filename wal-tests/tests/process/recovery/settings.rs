@@ -76,7 +76,6 @@ fn auto_restore_keeps_foreign_keys_and_capture() {
     let mut cluster = archive.start(1, &["-archive-pages-int=1s"]);
     insert(&mut cluster, 1);
     let _ = execute(&mut cluster, SCHEMA);
-    let _ = execute(&mut cluster, "PRAGMA foreign_keys=ON");
     changes(&mut cluster, "enable");
     // The second restore reads a timeline whose log starts after the settings were made.
     for row in [2, 3] {
@@ -86,14 +85,13 @@ fn auto_restore_keeps_foreign_keys_and_capture() {
         assert_eq!(rows(&mut cluster), Vec::from_iter(1..=row));
         assert_eq!(in_effect(&mut cluster), (true, true));
     }
-    // These commits change no data.
-    let _ = execute(&mut cluster, "PRAGMA foreign_keys=OFF");
+    // This commit changes no data.
     changes(&mut cluster, "disable");
-    let off = json!({"foreign_keys": false, "change_capture": false});
+    let off = json!({"foreign_keys": true, "change_capture": false});
     wait_archived(&archive, &mut cluster, &off);
     wipe_all(&mut cluster);
     start(&mut cluster);
-    assert_eq!(in_effect(&mut cluster), (false, false));
+    assert_eq!(in_effect(&mut cluster), (true, false));
     cluster.assert_healthy_logs();
 }
 
@@ -102,8 +100,7 @@ fn point_in_time_restore_turns_on_the_settings_of_that_time() {
     let archive = Archive::new();
     let mut source = archive.start(1, &[]);
     archive.extend(&mut source, 1);
-    let neither = execute(&mut source, SCHEMA).1.unwrap();
-    let enforced = execute(&mut source, "PRAGMA foreign_keys=ON").1.unwrap();
+    let earlier = execute(&mut source, SCHEMA).1.unwrap();
     changes(&mut source, "enable");
     let both = json!({"foreign_keys": true, "change_capture": true});
     wait_archived(&archive, &mut source, &both);
@@ -111,15 +108,14 @@ fn point_in_time_restore_turns_on_the_settings_of_that_time() {
     assert_contains(&archive.restore(&[]).unwrap().1, "wallaby changes enable");
 
     let mut cluster = ProcessCluster::start(1, &Formation::Join, &[]);
-    let (neither, enforced) = (format!("--index={neither}"), format!("--index={enforced}"));
+    let earlier = format!("--index={earlier}");
     let host = cluster.address(0).to_owned();
     for (flags, expected) in [
-        (&[&*neither][..], (false, false)),
-        (&["--tables=t,child"], (false, false)),
-        (&[&*enforced], (true, false)),
+        (&[&*earlier][..], (true, false)),
+        (&["--tables=t,child"], (true, false)),
         (&[], (true, true)),
-        // The consumers and the constraints of a running cluster are never turned off.
-        (&[&*neither], (true, true)),
+        // The consumers of a running cluster are never turned off.
+        (&[&*earlier], (true, true)),
     ] {
         let restore = ["restore", "--yes", "-host", &host];
         archive.run(&[&restore, flags].concat()).unwrap();

@@ -10,7 +10,7 @@ use wal_tests::client::Outcome;
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::process::{self, run};
 use wal_tests::third_party::copy;
-use wal_tests::{databases, scratch};
+use wal_tests::{databases, hrana, scratch};
 
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy,
@@ -77,6 +77,97 @@ fn continue_cluster(name: &str) {
     let resumed = (cluster.log_text(2).lines())
         .any(|line| line.contains("receiving snapshot") && !line.contains("kept=0"));
     assert!(resumed, "{}", cluster.log_text(2));
+}
+
+#[test]
+fn only_finalizing_ends_the_way_back_to_0_6_0() {
+    let example = unpack("0.6.0");
+    let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-confirm-move"]);
+    copy(&example.path().join("stopped"), cluster.data_dir(0));
+    // The version of the identity file, the cluster version, and whether the status reminds.
+    let state = |cluster: &mut ProcessCluster| {
+        start(cluster);
+        databases::execute(cluster.address(0), "default", "UPDATE bulk SET n = n + 1");
+        let status = cluster.client().get(cluster.address(0), "/status").unwrap();
+        assert!(cluster.stop(0).success());
+        let read = |name| fs::read(cluster.data_dir(0).join(name)).unwrap();
+        let settings = read("settings");
+        let settings = wallaby_wal::Settings::decode(&settings[4..settings.len() - 4]).unwrap();
+        let reminds = status.body.contains("members finalize");
+        (
+            read("identity")[8],
+            settings.cluster_version.unwrap().0,
+            reminds,
+        )
+    };
+    assert_eq!(state(&mut cluster), (3, 5, true));
+    start(&mut cluster);
+    printed(&run(&[
+        "members",
+        "finalize",
+        "-yes",
+        "-host",
+        cluster.address(0),
+    ]))
+    .unwrap();
+    cluster.kill(0);
+    assert_eq!(state(&mut cluster), (4, 6, false));
+}
+
+#[test]
+fn older_database_keeps_foreign_keys_off_until_the_nodes_have_the_flag() {
+    let example = unpack("0.6.0-cluster");
+    let mut dir = example.path().join("leader");
+    let schema = "CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p)";
+    let mut earlier = Vec::new();
+    for (flag, is_enforced) in [("-fk=false", false), ("", false), ("-fk", true), ("", true)] {
+        let flags = Vec::from_iter(
+            ["-confirm-move", flag]
+                .into_iter()
+                .filter(|it| !it.is_empty()),
+        );
+        let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &flags);
+        copy(&dir, cluster.data_dir(0));
+        start(&mut cluster);
+        for name in ["default", "asleep"] {
+            if earlier.is_empty() {
+                databases::execute(cluster.address(0), name, schema);
+            }
+            let address = databases::at(cluster.address(0), name);
+            let orphan = "INSERT INTO c VALUES(9)";
+            let outcome = cluster.client().execute_sql(&address, orphan);
+            let is_rejected = format!("{outcome:?}").contains("FOREIGN KEY");
+            assert_eq!(is_rejected, is_enforced, "{name} {flag}: {outcome:?}");
+            assert!(hrana::Stream::new().execute(&address, orphan).is_err());
+            databases::execute(cluster.address(0), name, "INSERT INTO p VALUES(NULL)");
+        }
+        if flag.is_empty() && !is_enforced {
+            cluster.wait("the warning", |cluster| {
+                let problems = cluster
+                    .client()
+                    .json(cluster.address(0), "/status?key=health")?;
+                let problems = problems.to_string();
+                problems
+                    .contains("all nodes with --fk")
+                    .then_some(())
+                    .ok_or(problems)
+            });
+        }
+        assert!(cluster.stop(0).success());
+        dir = cluster.data_dir(0).to_owned();
+        earlier.push(cluster);
+    }
+}
+
+#[test]
+fn recovered_older_database_keeps_foreign_keys_off() {
+    let example = unpack("0.6.0-cluster");
+    let archive = Archive::new();
+    copy(&example.path().join("archive"), &archive.path("archive"));
+    let mut cluster = archive.start(1, &[]);
+    assert_eq!(rows(&mut cluster), [1]);
+    let setting = databases::query(cluster.address(0), "default", "PRAGMA foreign_keys");
+    assert_eq!(setting, json!([[0]]));
 }
 
 #[test]
@@ -268,6 +359,7 @@ fn populate(cluster: &mut ProcessCluster, archive: &Archive, binary: &Path) {
             .then_some(())
             .ok_or(response.text())
     });
+    // Up to 0.6.0, this changes the stored setting.
     execute(cluster, "PRAGMA foreign_keys = ON");
     insert(cluster, 1);
     assert_eq!(keyed_insert(cluster), 2);

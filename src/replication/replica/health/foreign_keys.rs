@@ -1,4 +1,5 @@
-//! The check `dangling_keys`: a foreign key refers to a table that does not exist.
+//! The checks of the schema's foreign keys. `dangling_keys`: one refers to a table that does not
+//! exist. `foreign_keys`: an older database has some, and rqlite's API does not enforce them.
 //!
 //! DROP TABLE is not blocked by such references, and libSQL's protocol cannot carry a warning. A
 //! rebuild leaves them for a moment, so only a schema that has stopped changing is checked.
@@ -9,9 +10,15 @@ use wallaby_runtime::health::Health;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::tasks::timers::Timer;
 use wallaby_sql::Value;
+use wallaby_store::settings::SettingsStore;
 use wallaby_store::writer_thread::watches::Watches;
 
-pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Consensus) {
+pub(super) async fn monitor(
+    health: &Health,
+    watches: &Watches,
+    consensus: &Consensus,
+    settings: &SettingsStore,
+) {
     let mut seen = None;
     let mut checked = None;
     while health.failure().is_none() {
@@ -24,22 +31,37 @@ pub(super) async fn monitor(health: &Health, watches: &Watches, consensus: &Cons
         let (Ok(readers), Some(_)) = (watches.readers(), consensus.leading()) else {
             (seen, checked) = (None, None);
             health.reported.set(Check::DanglingKeys, None);
+            health.reported.set(Check::ForeignKeys, None);
             continue;
         };
         let version = read(readers, &["PRAGMA schema_version"]).await.ok();
+        let is_legacy = settings.has_legacy_foreign_keys();
+        let version = version.map(|version| (version, is_legacy));
         let is_settled = version == std::mem::replace(&mut seen, version.clone());
         if is_settled
             && version != checked
             && let Ok(found) = read(readers, &[FIRST_DANGLING]).await
+            && let Ok(any_key) = read(readers, &[ANY_KEY]).await
         {
-            let problem = found.as_ref().and_then(problem);
+            let problem = (is_legacy && any_key.is_some()).then(not_enforced);
+            health.reported.set(Check::ForeignKeys, problem);
+            let problem = found.as_ref().and_then(dangling);
             health.reported.set(Check::DanglingKeys, problem);
             checked = version;
         }
     }
 }
 
-fn problem(found: &Value) -> Option<Problem> {
+fn not_enforced() -> Problem {
+    Problem::warning(
+        "The schema has foreign keys, but rqlite's API does not enforce them, because an earlier \
+         release has created the database.",
+        "Run PRAGMA foreign_key_check, and make sure that no REPLACE of your application would \
+         cascade. Then start all nodes with --fk. To leave them off, use --fk=false.",
+    )
+}
+
+fn dangling(found: &Value) -> Option<Problem> {
     let Value::Text(tables) = found else {
         return None;
     };
@@ -53,6 +75,8 @@ fn problem(found: &Value) -> Option<Problem> {
     ))
 }
 
+const ANY_KEY: &str = "SELECT 1 FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) \
+    WHERE child.type = 'table' LIMIT 1";
 const FIRST_DANGLING: &str = "SELECT \
     printf('%.64s refers to table %.64s', child.name, fk.\"table\") \
     FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS fk \
