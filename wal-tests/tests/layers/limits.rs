@@ -43,7 +43,6 @@ impl Fixture {
         let options = WriterOptions {
             foreign_keys: Arc::default(),
             last_commit: Arc::default(),
-            last_commit: Arc::default(),
             limits,
             ..WriterOptions::default()
         };
