@@ -11,6 +11,7 @@ use wal_tests::client::{Client, Outcome};
 use wal_tests::cluster::{Formation, ProcessCluster};
 use wal_tests::counter::Counter;
 use wal_tests::seed::{Random, seed};
+use wal_tests::stalling_disk::{Calls, Stall};
 
 const READ: &str = "SELECT n FROM counter";
 
@@ -255,6 +256,32 @@ fn read_without_a_level_needs_a_quorum_and_is_current() {
             assert!(rounds(&cluster) > before, "{path} on {node}");
         }
     }
+}
+
+#[test]
+fn lagging_node_passes_a_read_without_a_level_to_the_leader() {
+    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[]);
+    if !cluster.use_stalling_disks() {
+        return println!("skipped: stalling a disk needs seccomp notifications");
+    }
+    cluster.start_all(&Formation::Expect);
+    let mut cluster = counted(cluster);
+    let leader = cluster.wait_leader();
+    let slow = (leader + 1) % 3;
+    cluster.wait_converged();
+    cluster.disk(slow).set(Some(Stall {
+        calls: Calls::Writes,
+        path: cluster.data_dir(slow).join("db.sqlite-wal"),
+        delay: None,
+    }));
+    let client = cluster.client();
+    let raised = client.execute_sql(cluster.address(leader), "UPDATE counter SET n = 7");
+    let _ = raised.expect_success();
+    for path in ["/db/query?timeout=2s", "/db/request?timeout=2s"] {
+        let read = client.write(cluster.address(slow), path, &json!([READ]));
+        assert_eq!(read.expect_success().rows(0), [[7]], "{path}");
+    }
+    cluster.disk(slow).set(None);
 }
 
 #[test]

@@ -142,7 +142,9 @@ fn renamed_and_dropped_tables_leave_no_silent_gap() {
         .collect();
     assert_eq!(resets, expected);
 
-    let output = process::run(&["changes", "-tables", "k", "-host", cluster.address(0)]);
+    // `k` is now a virtual table.
+    let host = cluster.address(0);
+    let output = process::run(&["changes", "-tables", "k", "-allow-missing", "-host", host]);
     let output = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.matches(" RESET k (rename)\n").count(), 4, "{output}");
 }
