@@ -40,8 +40,8 @@
 //! that misspells `linearizable` silently reads stale data.
 //!
 //! A flag is on if it has no value, and otherwise needs a Boolean. Keys are case-sensitive, and a
-//! repeated parameter must repeat its value. A request that writes rejects unknown parameters (see
-//! `strict_url`), and any other ignores them.
+//! repeated parameter must repeat its value, except that the first `timeout` counts. A request that
+//! writes rejects unknown parameters (see `strict_url`), and any other ignores them.
 
 use std::time::Duration;
 
@@ -305,6 +305,8 @@ fn check_known(values: &[(String, String)]) -> Result<(), ParameterError> {
                 return Err(ParameterError::Contradiction(FLAGS[at]));
             }
         } else if let Some(at) = VALUED.iter().position(|known| known == name)
+            // Wrappers append a default timeout to the caller's, and either one is only a limit.
+            && name != "timeout"
             && *texts[at].get_or_insert(value) != value
         {
             return Err(ParameterError::Contradiction(VALUED[at]));
