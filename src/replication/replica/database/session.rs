@@ -522,6 +522,9 @@ impl Runner {
             (Some(Boundary::Rollback), _) => Some(StepOutcome::Executed(Execution::default())),
             (_, Some(failure)) => Some(StepOutcome::Failed(failure)),
             (Some(Boundary::Begin), None) => None,
+            (Some(Boundary::Commit), None) if code == ErrorCode::OutcomeUnknown => Some(
+                StepOutcome::Failed(aborted("check whether it has committed")),
+            ),
             (Some(Boundary::Commit), None) => {
                 Some(StepOutcome::Failed(aborted("COMMIT had no effect")))
             }

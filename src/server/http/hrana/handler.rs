@@ -409,10 +409,11 @@ fn unavailable(
         RequestError::Unknown(reason) => reason.clone(),
         other => other.to_string(),
     };
-    let cause = StepError::new(
-        code,
-        format!("this node could not run the request: {reason}"),
-    );
+    let message = match code {
+        ErrorCode::OutcomeUnknown => cause.in_doubt().message(),
+        _ => format!("this node could not run the request: {reason}"),
+    };
+    let cause = StepError::new(code, message);
     let continuation = Continuation {
         baton: pipeline.baton,
     };

@@ -221,7 +221,12 @@ impl Runner {
             caller: self.owner.caller.clone(),
             ..SqlRequest::new(program, self.timeout)
         };
-        self.database.run(request).await
+        let served = self.database.run(request).await;
+        served.map_err(|error| match error {
+            // With a key, this is how an unknown outcome is reported.
+            RequestError::TimedOut(_) if key.is_some() => error.in_doubt(),
+            error => error,
+        })
     }
 
     /// Begins a transaction on the leader. If the reply is lost, a new transaction replaces the

@@ -320,9 +320,18 @@ impl Runner {
             },
             // The cache has no record of such a failure, so a duplicate could still commit.
             SessionReply::Failed(error)
-                if !matches!(error.code, ErrorCode::BUSY | ErrorCode::TemporaryObjectLost) =>
+                if !matches!(
+                    error.code,
+                    ErrorCode::BUSY | ErrorCode::OutcomeUnknown | ErrorCode::TemporaryObjectLost
+                ) =>
             {
-                SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, error.message))
+                let cause = match error.code {
+                    ErrorCode::DENIED => RequestError::NotPermitted(error.message),
+                    ErrorCode::FULL | ErrorCode::TooLarge => RequestError::TooLarge(error.message),
+                    _ => RequestError::Failed(error.message),
+                };
+                let message = cause.in_doubt().message();
+                SessionReply::Failed(StepError::new(ErrorCode::OutcomeUnknown, message))
             }
             other => other,
         }
