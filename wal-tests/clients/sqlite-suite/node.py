@@ -5,7 +5,6 @@ import http.client
 import json
 
 from results import Result
-from statements import pragma
 
 TIMEOUT_SECONDS = 40
 
@@ -25,11 +24,10 @@ class Node:
         self._post("/db/changes/enable", {})
 
     def load(self, file):
-        """Replaces the database, and restores the default of rqlite's API for foreign keys."""
+        """Replaces the database."""
         response = self._post("/db/load", file)
         if any("error" in result for result in response.get("results", []) + [response]):
             raise TransportError(f"/db/load: {response}")
-        self._post("/db/execute", ["PRAGMA foreign_keys=OFF"])
 
     def close_stream(self):
         """Ends the stream, so that the next statement starts a new one."""
@@ -53,11 +51,7 @@ class Node:
 
     def run_as_request(self, statements):
         """Runs statements in one request of rqlite's API, and returns their results."""
-        path = "/db/request?raw_values"
-        # At a lower level, this setting would end with the request; see src/manual/rqlite.md.
-        if any(pragma(sql) == ("foreign_keys", True) for sql in statements):
-            path += "&level=strong"
-        response = self._post(path, statements)
+        response = self._post("/db/request?raw_values", statements)
         return list(map(rqlite_result, response.get("results") or [response] * len(statements)))
 
     def _pipeline(self, request):

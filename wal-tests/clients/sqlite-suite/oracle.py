@@ -14,7 +14,7 @@ ROWS_MAX = 20_000
 INSTRUCTIONS_MAX = 1_000_000
 INSTRUCTIONS_PER_CALLBACK = 10_000
 
-# Over libSQL's protocol, these statements run without foreign keys.
+# Wallaby runs these statements without foreign keys.
 IGNORES_FOREIGN_KEYS = re.compile(r"(?is)drop\s+table|alter\s+table.*\brename\s+to\b")
 
 
@@ -41,7 +41,7 @@ class Oracle:
         if file:
             self._connection.deserialize("main", file)
         self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(is_libsql))
+        self._connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, 1)
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)
         self._connection.set_progress_handler(self._should_interrupt, INSTRUCTIONS_PER_CALLBACK)
 
@@ -64,6 +64,9 @@ class Oracle:
         except UnicodeDecodeError:
             return Result()
         except apsw.Error as error:
+            # On rqlite's API, any error rolls back the open transaction.
+            if self.in_transaction and not self._is_libsql:
+                self._connection.execute("ROLLBACK")
             code = apsw.mapping_result_codes.get(getattr(error, "result", apsw.SQLITE_ERROR))
             return Result(error=re.sub(r"^\w+Error: ", "", str(error)), code=code)
         if self.was_write and verb(sql) in ("insert", "replace", "update", "delete", "with"):
@@ -113,7 +116,7 @@ class Oracle:
         """Turns foreign keys off during a statement that Wallaby runs without them."""
         option = apsw.SQLITE_DBCONFIG_ENABLE_FKEY
         are_on = self._connection.config(option, -1)
-        suspends = are_on and self._is_libsql and IGNORES_FOREIGN_KEYS.match(sql)
+        suspends = are_on and IGNORES_FOREIGN_KEYS.match(sql)
         if suspends:
             self._connection.config(option, 0)
         try:

@@ -1,8 +1,8 @@
 """Replays SQLite's own tests on plain SQLite and on a Wallaby node, and compares the two.
 
-The node must run with -libsql-double-quoted-strings, and its database is overwritten. Each result
-is compared, and so is the whole content after each failing write and at the end of each database.
-The results that the test files expect are not used.
+The node must run with --double-quoted-strings and --libsql-double-quoted-strings, and its database
+is overwritten. Each result is compared, and so is the whole content after each failing write and at
+the end of each database. The results that the test files expect are not used.
 
 modes:
   stream   libSQL's protocol, with one statement per request

@@ -71,8 +71,9 @@ class Session:
                 # A request of its own would have no effect. `_send` repeats it in later ones.
                 return True
 
-        is_commit = was_in_transaction and verb(sql) in ("commit", "end", "release")
-        is_failed_write = bool(expected.error) and (self._oracle.was_write or is_commit)
+        is_commit = verb(sql) in ("commit", "end", "release")
+        may_undo = was_in_transaction and (is_commit or not self.in_transaction)
+        is_failed_write = bool(expected.error) and (self._oracle.was_write or may_undo)
         self._pending.append(Pending(sql, expected, is_failed_write))
         if self._mode == "stream" or not self.in_transaction:
             self._send_and_compare(was_in_transaction)
@@ -106,8 +107,7 @@ class Session:
         pragmas = list(self._pragmas.values()) if keep_pragmas else []
         self._node.close_stream()
         self._connect(file)
-        # rqlite's API has no connection to close, so only a load resets its foreign keys.
-        if load or not self._is_libsql:
+        if load:
             self._node.load(file or EMPTY_FILE)
         for sql in pragmas:
             self.run(sql)
@@ -121,13 +121,13 @@ class Session:
             # This pragma ends with the next transaction, or on rqlite's API with its request.
             if not self._is_libsql:
                 self._oracle.run("PRAGMA defer_foreign_keys=0")
-        elif name in CONNECTION_PRAGMAS or name == "foreign_keys":
+        elif name in CONNECTION_PRAGMAS:
             self._pragmas[name] = sql
 
     def _send(self, statements):
         if self._is_libsql:
             return self._node.run_on_stream(statements)
-        pragmas = [sql for name, sql in self._pragmas.items() if name in CONNECTION_PRAGMAS]
+        pragmas = list(self._pragmas.values())
         return self._node.run_as_request(pragmas + statements)[len(pragmas) :]
 
     def _send_and_compare(self, was_in_transaction):

@@ -51,7 +51,7 @@ impl Run {
 
     /// Starts a node, and runs `replay` against it.
     fn execute(&self, mut replay: Command, source: &Path) -> CommandOutput {
-        let flags = ["-libsql-double-quoted-strings"];
+        let flags = ["--double-quoted-strings", "--libsql-double-quoted-strings"];
         let mut cluster = ProcessCluster::start(1, &Formation::Join, &flags);
         replay.args(self.flags());
         replay.arg(cluster.address(0)).arg(source);
