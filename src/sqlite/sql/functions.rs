@@ -25,7 +25,6 @@ use wallaby_mutants::Bug;
 
 use crate::failure::Failure;
 use crate::guard::authorizer::Guard;
-use crate::guard::limits::Limits;
 use crate::raw::{self, Prepared};
 
 /// The cost model of a replaced function.
@@ -244,11 +243,7 @@ fn interrupted() -> Failure {
 /// # Errors
 ///
 /// SQLite is out of memory.
-pub(crate) fn install(
-    connection: &Connection,
-    _: &Limits,
-    guard: &Arc<Guard>,
-) -> Result<(), Failure> {
+pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
     for slow in &SLOW_FUNCTIONS {
         let delegate = Delegate {
             slow,
@@ -258,12 +253,6 @@ pub(crate) fn install(
         raw::install_function(connection, Box::new(delegate))?;
     }
     Ok(())
-}
-
-/// Gives LIKE its default behavior after `PRAGMA case_sensitive_like`.
-pub(crate) fn restore_like(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
-    let guard = Arc::clone(guard);
-    like::install_like(connection, false, move || guard.interrupts())
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ pub(crate) mod authorizer;
 pub(crate) mod cancellation;
 pub(crate) mod denial;
 pub(crate) mod limits;
-pub(crate) mod patterns;
 pub(crate) mod pragmas;
 pub(crate) mod run_time;
 mod schema_timer;

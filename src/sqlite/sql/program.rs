@@ -173,17 +173,6 @@ impl Program {
         }
     }
 
-    /// Whether the program starts with `case_sensitive_like`.
-    #[must_use]
-    pub fn is_case_sensitive(&self) -> bool {
-        let first = self.statements().next();
-        let pragma = first.and_then(|first| pragmas::assignment(&first.sql));
-        match pragma.filter(|(name, _)| name == "case_sensitive_like") {
-            Some((_, value)) => pragmas::is_on(value),
-            None => matches!(self, Self::Session(segment) if segment.state.is_case_sensitive()),
-        }
-    }
-
     /// The mode of `auto_vacuum` that the program turns on before it does anything else.
     #[must_use]
     pub fn initial_auto_vacuum(&self) -> Option<u8> {

@@ -380,15 +380,6 @@ impl Writer {
         self.executor.control.parsed_schema = ParsedSchema::Changed;
     }
 
-    /// Whether `PRAGMA case_sensitive_like` has replaced the connection's built-in LIKE function,
-    /// which cannot be restored. Only the built-in one uses indexes, so the caller should
-    /// [move](Self::move_to) the writer to a new connection before it runs work without that
-    /// pragma.
-    #[must_use]
-    pub fn has_replaced_like(&self) -> bool {
-        self.executor.settings.has_replaced_like.get()
-    }
-
     /// Continues on `new`, and frees the caches of `old`. No transaction may be open.
     ///
     /// # Errors
@@ -408,13 +399,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether a request has left something on the connection that could affect `next`, and that
-    /// can be removed only between transactions.
-    fn has_leftovers(&self, next: &Program) -> bool {
+    /// Whether a request has left something on the connection that could affect the next one, and
+    /// that can be removed only between transactions.
+    fn has_leftovers(&self) -> bool {
         let guard = &self.executor.guard;
         guard.has_used_temp.load(Ordering::Relaxed)
             || guard.has_tainted_schema.load(Ordering::Relaxed)
-            || (self.has_replaced_like() && !next.is_case_sensitive())
     }
 
     /// Removes what earlier requests left on the connection. No transaction may be open.
@@ -563,9 +553,7 @@ impl Writer {
         // A request may be preempted only if an earlier request is waiting for the commit.
         let mut has_run = false;
         for (number, member) in batch.requests.iter().enumerate() {
-            if has_run
-                && (self.has_leftovers(member.program) || started.elapsed() >= self.batch_time_max)
-            {
+            if has_run && (self.has_leftovers() || started.elapsed() >= self.batch_time_max) {
                 break;
             }
             if member.is_cancelled() {
@@ -696,7 +684,7 @@ pub(crate) fn set_up(
     // so a client could run its own code in the process.
     connection.remove_function("fts3_tokenizer", 1)?;
     connection.remove_function("fts3_tokenizer", 2)?;
-    functions::install(connection, limits, guard)?;
+    functions::install(connection, guard)?;
     data_version::FUNCTION.install(connection)?;
     let guard = Arc::clone(guard);
     builtins::install(connection, move || guard.interrupts())?;

@@ -137,7 +137,7 @@ fn like_pragma_of_one_client_changes_nothing_for_others() {
         // A short query that repeats takes the fast path.
         (0..10).for_each(|_| assert_eq!(run("SELECT 7").integer(), 7));
         assert_eq!(run(update).affected_row_count, 1);
-        // Both a batch and an interactive transaction get the built-in LIKE.
+        // Both a batch and an interactive transaction get the usual LIKE.
         let mut other = Stream::new();
         if round % 2 == 0 {
             other.execute(address, "BEGIN IMMEDIATE").unwrap();

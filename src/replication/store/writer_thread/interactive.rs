@@ -175,7 +175,7 @@ impl<'a> WriteLock<'a> {
         leader: LeaderId,
         begin: Begin,
     ) {
-        storage.renew_connection(|| begin.job.segment.state.is_case_sensitive());
+        storage.renew_connection();
         let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };

@@ -125,20 +125,17 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Replaces the write connection before the next batch or transaction, in two cases. The first
-    /// is that a large transaction has left memory that only a new connection frees. The second is
-    /// that an earlier `PRAGMA case_sensitive_like` has permanently replaced the connection's
-    /// built-in LIKE, and the next work does not use that pragma, according to `is_case_sensitive`.
-    pub(super) fn renew_connection(&mut self, is_case_sensitive: impl FnOnce() -> bool) {
+    /// Replaces the write connection before the next batch or transaction, if a large transaction
+    /// has left memory that only a new connection frees.
+    pub(super) fn renew_connection(&mut self) {
         let options = self.writer_options;
         if let Some(open) = self.get_mut()
-            && (open.database.is_connection_bloated()
-                || (open.writer.has_replaced_like() && !is_case_sensitive()))
+            && open.database.is_connection_bloated()
             && let Err(error) = open.database.replace_connection(|old, new| {
                 open.writer.move_to(old, new, options).map_err(Error::from)
             })
         {
-            tracing::warn!(%error, "cannot reopen the write connection; writes may be slower");
+            tracing::warn!(%error, "cannot reopen the write connection to free its memory");
         }
     }
 

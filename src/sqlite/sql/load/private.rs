@@ -117,7 +117,7 @@ pub(crate) fn restrict(
     is_over: impl Fn() -> bool + Clone + Send + 'static,
 ) -> rusqlite::Result<()> {
     let is_over = move || is_over() || watchdog::interrupts();
-    functions::install(connection, &Limits::default(), &Guard::new(Arc::default()))?;
+    functions::install(connection, &Guard::new(Arc::default()))?;
     builtins::install(connection, is_over.clone())?;
     connection.progress_handler(PROGRESS_INSTRUCTIONS, Some(is_over))
 }

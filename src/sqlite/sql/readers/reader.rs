@@ -259,12 +259,10 @@ impl Reader {
 
     /// Returns whether a request has left something that would change the query plans of others.
     pub(crate) fn has_leftovers(&self) -> bool {
-        self.executor.settings.has_replaced_like.get()
-            || self
-                .executor
-                .guard
-                .has_tainted_schema
-                .load(Ordering::Relaxed)
+        self.executor
+            .guard
+            .has_tainted_schema
+            .load(Ordering::Relaxed)
     }
 
     /// Runs the statements of a request. With `transaction`, they share one snapshot and stop at

@@ -62,12 +62,6 @@ impl SessionState {
         self.flags.contains(Flags::QUERY_ONLY)
     }
 
-    /// Whether `PRAGMA case_sensitive_like` is on.
-    #[must_use]
-    pub fn is_case_sensitive(&self) -> bool {
-        self.flags.contains(Flags::CASE_SENSITIVE_LIKE)
-    }
-
     /// Sets `changes()` and `total_changes()` to zero, as on a new connection.
     pub const fn reset_change_counts(&mut self) {
         self.changes = 0;

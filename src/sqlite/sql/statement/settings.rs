@@ -8,7 +8,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
 use crate::failure::Failure;
-use crate::functions;
+use crate::functions::like;
 use crate::guard::authorizer::{FlagPragmas, Guard, Mode};
 use crate::guard::pragmas::{Flags, ForeignKeysPragma};
 use crate::raw;
@@ -25,8 +25,6 @@ pub(crate) struct Settings {
     foreign_keys_set: Arc<AtomicBool>,
     /// The index of the last commit that a new transaction sees.
     pub(crate) last_commit: Arc<AtomicU64>,
-    /// Whether the connection has lost its built-in LIKE: see [`functions::restore_like`].
-    pub(crate) has_replaced_like: Cell<bool>,
     has_strict_quotes: Cell<bool>,
     /// The database's `secure_delete`.
     pub(crate) secure_delete_set: Arc<SecureDelete>,
@@ -49,7 +47,6 @@ impl Settings {
             foreign_keys: false,
             foreign_keys_set: Arc::clone(foreign_keys),
             last_commit: Arc::default(),
-            has_replaced_like: Cell::new(false),
             has_strict_quotes: Cell::new(false),
             secure_delete_set: Arc::default(),
             secure_delete: 0,
@@ -189,17 +186,13 @@ impl Settings {
 
     /// Sets `case_sensitive_like`. The schema is loaded first, because SQLite cannot load an index
     /// or a generated column that uses LIKE while the pragma is on.
-    ///
-    /// If any statement is active, SQLite's pragma silently marks the built-in LIKE of the whole
-    /// process as case-sensitive. It therefore runs only once the connection has a LIKE of its own,
-    /// whose installation fails in that case.
     pub(crate) fn set_like(
         &self,
         connection: &Connection,
         is_sensitive: bool,
     ) -> Result<(), Failure> {
-        let like = Flags::CASE_SENSITIVE_LIKE;
-        if self.guard.flags().changed.contains(like) == is_sensitive {
+        let flag = Flags::CASE_SENSITIVE_LIKE;
+        if self.guard.flags().changed.contains(flag) == is_sensitive {
             return Ok(());
         }
         self.guard.set_mode(Mode::Server);
@@ -207,15 +200,16 @@ impl Settings {
             // An R-tree that has been written keeps a statement active until the next savepoint.
             connection.execute_batch("SAVEPOINT s; RELEASE s")?;
         }
-        functions::restore_like(connection, &self.guard)?;
-        self.has_replaced_like.set(true);
         let mut loaded = Ok(());
         if is_sensitive {
             let load = || Ok(connection.execute_batch("SELECT 0 FROM sqlite_schema LIMIT 0")?);
             loaded = self.guard.reading_schema(load);
-            connection.execute_batch("PRAGMA case_sensitive_like=ON")?;
         }
-        self.guard.flags().changed.set(like, is_sensitive);
+        // If the installation fails halfway, the next reset repeats it.
+        self.guard.flags().changed.set(flag, true);
+        let guard = Arc::clone(&self.guard);
+        like::install_like(connection, is_sensitive, move || guard.interrupts())?;
+        self.guard.flags().changed.set(flag, is_sensitive);
         loaded
     }
 

@@ -14,7 +14,7 @@ use super::temporary_loss;
 use crate::failure::Failure;
 use crate::functions::vector::index;
 use crate::guard::authorizer::Mode;
-use crate::guard::patterns::Lengths;
+use crate::guard::value_limit::ValueLimit;
 use crate::load::script::{Script, Summary};
 use crate::load::tables::Tables;
 use crate::load::violations::Violations;
@@ -192,7 +192,7 @@ fn apply_long_statement(
     let guard = &executor.guard;
     let limits = &executor.limits;
     guard.set_mode(Mode::Write);
-    let result = Lengths::without_patterns(limits).apply(connection, limits, || {
+    let result = ValueLimit::Copying.apply(connection, limits, || {
         // Not higher: SQLite silently reads a BLOB literal above the value limit as NULL.
         let value_bytes_max = connection.limit(Limit::SQLITE_LIMIT_LENGTH)?;
         connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, value_bytes_max)?;

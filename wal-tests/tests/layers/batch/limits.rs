@@ -6,7 +6,7 @@ use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use wallaby_sql::{RqliteProgram, StatementResult, Value};
 
-use super::fixture::{Fixture, execute, only, results, transaction};
+use super::fixture::{Fixture, execute, failed, only, results, transaction};
 
 /// Row 1 is too much for `expression`, whose index lies between two others.
 fn with_costly_row(expression: &str, [first, second]: [&str; 2]) -> Fixture {
@@ -94,6 +94,41 @@ fn long_pattern_does_not_limit_values() {
     let pattern = repeated("ab", 20_000);
     let sql = format!("SELECT v LIKE {pattern} || '%', v GLOB '*c' || {pattern} FROM t");
     assert_eq!(fixture.rows(&sql).values, [[1, 0].map(Value::Integer)]);
+}
+
+#[test]
+fn case_sensitive_match_can_be_cancelled() {
+    let (text, pattern) = (repeated("a", 1_000_000), repeated("a", 40_000));
+    let mut fixture = Fixture::plain(&format!(
+        "CREATE TABLE t(a, b); INSERT INTO t VALUES ({text}, '%' || {pattern} || 'b')"
+    ));
+    let request = RqliteProgram {
+        statement_timeout: Some(SHORT_TIMEOUT),
+        ..execute(&[
+            "PRAGMA case_sensitive_like=ON",
+            "DELETE FROM t WHERE a LIKE b",
+        ])
+    };
+    let replies = fixture.run(&[request]);
+    assert_eq!(results(&replies[0])[1], failed("execute timeout"));
+}
+
+/// SQLite tests the rows with its own LIKE, which cannot be cancelled.
+#[test]
+fn new_check_with_a_costly_pattern_is_rejected() {
+    let mut fixture = Fixture::plain("CREATE TABLE t AS SELECT hex(zeroblob(100000)) AS v");
+    let pattern = "0".repeat(20_000);
+    for costly in [format!("'%{pattern}1'"), repeated("0", 20_000)] {
+        let result = fixture.one(&format!("ALTER TABLE t ADD CHECK (v NOT LIKE {costly})"));
+        let is_rejected = matches!(&result, StatementResult::Failed(error)
+            if error.message.contains("create a new table"));
+        assert!(is_rejected, "{result:?}");
+    }
+    let usual = format!("ALTER TABLE t ADD CHECK (v LIKE '{}%')", &pattern[..100]);
+    assert!(matches!(
+        fixture.one(&usual),
+        StatementResult::Written { .. }
+    ));
 }
 
 #[test]
