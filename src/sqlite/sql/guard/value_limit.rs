@@ -12,13 +12,16 @@ use crate::guard::authorizer::{Guard, Mode};
 use crate::guard::limits::Limits;
 use crate::guard::wide_calls::{self, ARGUMENTS_MAX};
 use crate::schema::{each_row, text_of};
-use crate::text::tokens::{self, Keyword};
+use crate::text::tokens::{self, Keyword, Token, Tokens};
 use crate::values::Value;
 
 /// SQLite's built-in limit on the size of a value.
 pub(crate) const VALUE_BYTES_MAX: i32 = 1_000_000_000;
 /// SQLite's built-in limit on function arguments.
 const MANY_ARGUMENTS_MAX: i32 = 1000;
+/// The maximum product of the lengths of a pattern and a value for SQLite's own LIKE and GLOB. At a
+/// measured 5 ns per comparison, the worst case takes about twelve seconds.
+const PRODUCT_MAX: i64 = 50_000 * 50_000;
 
 /// The costliest work of a statement, which determines its limit.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -32,6 +35,9 @@ pub(crate) enum ValueLimit {
     /// The statement compares polygons. For a column of a geopoly table, SQLite calls the table's
     /// own functions, so the cost of a single call cannot be checked.
     Polygons,
+    /// The statement adds a CHECK with LIKE or GLOB. SQLite tests the existing rows with its own
+    /// functions, which cannot be cancelled. No literal pattern is longer than the statement.
+    NewCheck { pattern_bytes: i32 },
 }
 
 impl ValueLimit {
@@ -46,6 +52,12 @@ impl ValueLimit {
         let is_wide = wide_calls::are_possible(connection, guard, sql, keyword)?;
         Ok(match reported {
             Self::Copying | Self::Functions if is_wide => Self::WideCall,
+            Self::Functions if keyword == Keyword::Define && adds_pattern_check(sql) => {
+                let pattern_bytes = i32::try_from(sql.len()).unwrap_or(i32::MAX);
+                Self::NewCheck {
+                    pattern_bytes: pattern_bytes.min(50_000),
+                }
+            }
             limit => limit,
         })
     }
@@ -63,7 +75,7 @@ impl ValueLimit {
 
     /// Whether the limit is below the one under which statements are compiled.
     pub(crate) fn is_lowered(self) -> bool {
-        matches!(self, Self::WideCall | Self::Polygons)
+        !matches!(self, Self::Copying | Self::Functions)
     }
 
     fn bytes(self, limits: &Limits) -> i32 {
@@ -76,6 +88,10 @@ impl ValueLimit {
             Self::Functions => usual,
             Self::WideCall => usual / (MANY_ARGUMENTS_MAX / ARGUMENTS_MAX),
             Self::Polygons => usual.min(POLYGON_BYTES_MAX),
+            Self::NewCheck { pattern_bytes } => {
+                i32::try_from(PRODUCT_MAX / i64::from(pattern_bytes))
+                    .map_or(usual, |it| it.min(usual))
+            }
         }
     }
 
@@ -109,7 +125,15 @@ impl ValueLimit {
         run: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, self.bytes(limits))?;
-        let result = run();
+        let result = if let Self::NewCheck { pattern_bytes } = self {
+            let limit = Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH;
+            let before = connection.set_limit(limit, pattern_bytes)?;
+            let result = run();
+            connection.set_limit(limit, before)?;
+            result
+        } else {
+            run()
+        };
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, limits.value_bytes_max)?;
         result.map_err(|failure| self.explain(limits, failure))
     }
@@ -117,10 +141,21 @@ impl ValueLimit {
     /// Adds the limit and its remedy to SQLite's message.
     fn explain(self, limits: &Limits, failure: Failure) -> Failure {
         let (work, remedy) = match self {
+            Self::NewCheck { pattern_bytes }
+                if [TOO_BIG, TOO_COMPLEX].contains(&&*failure.message) =>
+            {
+                let message = format!(
+                    "{failure}: this CHECK can be added to rows with patterns of at most \
+                     {pattern_bytes} bytes and values of at most {} bytes; create a new table \
+                     with the CHECK, and copy the rows",
+                    self.bytes(limits)
+                );
+                return Failure::new(failure.code, message);
+            }
             _ if failure.code != ffi::SQLITE_TOOBIG || failure.message != TOO_BIG => {
                 return failure;
             }
-            Self::Copying | Self::Functions => return failure,
+            Self::Copying | Self::Functions | Self::NewCheck { .. } => return failure,
             Self::WideCall => (
                 format!("calls a function with over {ARGUMENTS_MAX} arguments"),
                 "nest several calls",
@@ -139,5 +174,22 @@ impl ValueLimit {
     }
 }
 
+/// Whether `sql` is an ALTER TABLE with a CHECK that may use LIKE or GLOB.
+fn adds_pattern_check(sql: &str) -> bool {
+    let mut tokens = Tokens::new(tokens::skip_semicolons(sql));
+    let is_operator = |name: &str| {
+        ["like", "glob"]
+            .iter()
+            .any(|it| name.eq_ignore_ascii_case(it))
+    };
+    tokens.skip_word("ALTER")
+        && tokens.any(|token| token.is_word("CHECK"))
+        && tokens.any(
+            |token| matches!(token, Token::Word(name) | Token::Quoted(name) if is_operator(name)),
+        )
+}
+
+/// SQLite's message for a pattern above the limit.
+const TOO_COMPLEX: &str = "LIKE or GLOB pattern too complex";
 /// SQLite's message for a value above the limit.
 const TOO_BIG: &str = "string or blob too big";

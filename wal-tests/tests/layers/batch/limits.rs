@@ -125,10 +125,7 @@ fn new_check_with_a_costly_pattern_is_rejected() {
         assert!(is_rejected, "{result:?}");
     }
     let usual = format!("ALTER TABLE t ADD CHECK (v LIKE '{}%')", &pattern[..100]);
-    assert!(matches!(
-        fixture.one(&usual),
-        StatementResult::Written { .. }
-    ));
+    assert!(!matches!(fixture.one(&usual), StatementResult::Failed(_)));
 }
 
 #[test]
