@@ -315,8 +315,9 @@ fn connection_pragma_lasts_until_end_of_request() {
     let deferred = ["BEGIN", defer, child, parent, "COMMIT"];
     assert_eq!(failures(&deferred), [false; 5]);
     let orphan = "INSERT INTO child VALUES (2)";
-    assert_eq!(failures(&["BEGIN", orphan, "COMMIT"]), [false, true, false]);
-    assert_eq!(failures(&["BEGIN", defer, orphan, "COMMIT"]), [true; 4]);
+    assert_eq!(failures(&["BEGIN", orphan, "COMMIT"]), [false, true, true]);
+    let failed = failures(&["BEGIN", defer, orphan, "COMMIT"]);
+    assert_eq!(failed, [false, false, false, true]);
 }
 
 #[test]

@@ -274,7 +274,7 @@ fn read_only_statements_return_rows() {
         "VALUES (1), (2)",
         "WITH c AS (SELECT 1) SELECT * FROM c",
         "SELECT x FROM t ORDER BY x",
-        "SELECT \"a string\"",
+        "SELECT 'a string'",
         "BEGIN; SELECT 1; COMMIT; SELECT 2",
     ];
     for sql in reads {

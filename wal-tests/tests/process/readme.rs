@@ -37,8 +37,8 @@ fn root_package_is_the_server() {
     let packages = metadata["packages"].as_array().unwrap();
     let root = packages.iter().find(|it| it["name"] == "wallaby").unwrap();
     assert_eq!(root["default_run"], "wallaby");
-    let [target] = &root["targets"].as_array().unwrap()[..] else {
-        panic!("expected one target: {}", root["targets"]);
+    let [target, _build_script] = &root["targets"].as_array().unwrap()[..] else {
+        panic!("expected one program: {}", root["targets"]);
     };
     assert_eq!(target["name"], "wallaby");
     assert_eq!(target["kind"], serde_json::json!(["bin"]));

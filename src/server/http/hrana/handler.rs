@@ -23,7 +23,7 @@ use crate::hrana::baton::{BatonKey, Stream};
 use crate::hrana::cursor::Entries;
 use crate::hrana::delivery::{self, Completed};
 use crate::hrana::error::{self, ProtocolError};
-use crate::hrana::migration::MigrationWatch;
+use crate::hrana::migration::{LostPragmas, MigrationWatch};
 use crate::hrana::plan::Plan;
 use crate::hrana::request::Pipeline;
 use crate::hrana::response::{self, Continuation};
@@ -134,6 +134,10 @@ async fn run_request(
     let was_autocommit = stream.session.is_autocommit();
     let may_write = client.permits(&[Permission::Execute]);
     let watch = may_write.then(|| MigrationWatch::new(&steps[..statements], stream.session.state));
+    let is_closed = prepared.closes_stream;
+    let before = stream.session.state;
+    let lost =
+        is_closed.then(|| LostPragmas::find(&steps[..statements], before, options.first_state));
     let mut results = Vec::new();
     let mut cursor = None;
     if let Some(first) = steps.first() {
@@ -158,7 +162,9 @@ async fn run_request(
     if let Some(error) = retriable_error(&results).filter(|_| may_retry) {
         return Err(error::step_response(error));
     }
-    let is_closed = prepared.closes_stream;
+    if let Some(lost) = lost {
+        lost.fail(&mut results);
+    }
     if let Some(watch) = watch {
         watch.report(client, &results, &mut stream.session.state, is_closed);
     }

@@ -1,5 +1,5 @@
-//! Fails the pragmas that a client loses with its stream, and reports the mishaps of migration tools
-//! that the tools themselves do not print.
+//! Fails the pragmas that a client loses with its stream, and reports the mishaps of migration
+//! tools that the tools themselves do not print.
 
 use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
 use wallaby_runtime::auth::client::Client;

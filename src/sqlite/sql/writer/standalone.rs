@@ -77,8 +77,11 @@ impl Writer {
     ) -> BatchResult {
         self.ran_out_of_space = false;
         let mut reply = Reply::default();
-        let attempt = if matches!(&import.content, ImportContent::Script(script) if script.has_disallowed_pragma)
-        {
+        let is_disallowed = match &import.content {
+            ImportContent::Script(script) => script.has_disallowed_pragma,
+            ImportContent::Tables(_) => false,
+        };
+        let attempt = if is_disallowed {
             Attempt::Failed(Failure::new(ffi::SQLITE_AUTH, "disallowed pragma"))
         } else {
             self.executor.set_cancel_token(Some(cancel_token));

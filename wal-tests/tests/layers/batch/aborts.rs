@@ -292,7 +292,7 @@ fn vacuum_is_detected_and_runs_alone() {
         results(&replies[1]),
         [
             written(2, 1),
-            written(2, 1),
+            written(0, 0),
             written(3, 1),
             failed("UNIQUE constraint failed: foo.name")
         ]

@@ -29,7 +29,8 @@ fn content(connection: &Connection) -> Vec<Vec<Vec<Value>>> {
     rows(queries).into_iter().map(run).collect()
 }
 
-/// Runs the requests as one batch, and compares its failures and its effect with plain SQLite's.
+/// Runs the requests as one batch, and compares its failures and its effect with plain SQLite's,
+/// whose client rolls back after an error in a transaction.
 #[track_caller]
 fn assert_like_sqlite(options: &WriterOptions, schema: &str, batch: &[RqliteProgram]) {
     let mut fixture = Fixture::new(options, schema);
@@ -39,15 +40,20 @@ fn assert_like_sqlite(options: &WriterOptions, schema: &str, batch: &[RqliteProg
         if request.transaction {
             oracle.execute_batch("BEGIN").unwrap();
         }
-        let mut has_failed = false;
+        let mut is_lost = false;
         for (text, result) in request.statements.iter().zip(results(&reply)) {
-            has_failed = oracle.execute_batch(&text.sql).is_err();
+            let was_open = is_lost || !oracle.is_autocommit();
+            let has_failed = is_lost || oracle.execute_batch(&text.sql).is_err();
             let is_failure = matches!(result, StatementResult::Failed(_));
             assert_eq!(is_failure, has_failed, "{}: {result:?}", text.sql);
+            if has_failed && !oracle.is_autocommit() {
+                oracle.execute_batch("ROLLBACK").unwrap();
+            }
+            let is_end = ["COMMIT", "ROLLBACK", "RELEASE s"].contains(&text.sql.as_str());
+            is_lost = has_failed && was_open && !is_end;
         }
-        if request.transaction {
-            let end = if has_failed { "ROLLBACK" } else { "COMMIT" };
-            oracle.execute_batch(end).unwrap();
+        if request.transaction && !oracle.is_autocommit() {
+            oracle.execute_batch("COMMIT").unwrap();
         }
     }
     let committed = Connection::open(fixture.directory.path().join("db")).unwrap();
@@ -103,15 +109,6 @@ fn foreign_key_failure_that_sqlite_does_not_foresee_is_undone() {
         CREATE TRIGGER keep BEFORE DELETE ON child BEGIN SELECT RAISE(IGNORE); END;
         INSERT INTO parent VALUES (1), (2); INSERT INTO child VALUES (2)";
     assert_like_sqlite_anywhere(&options, schema, "DELETE FROM parent");
-}
-
-#[test]
-fn failed_definition_reports_no_counters_of_other_work() {
-    let mut fixture = Fixture::plain("CREATE TABLE t(x)");
-    let undone = ["BEGIN", "INSERT INTO t VALUES (1), (2)", "ROLLBACK"];
-    let failing = ["CREATE VIRTUAL TABLE v USING missing", "CREATE TABLE u(x)"];
-    let replies = fixture.run(&[execute(&undone), execute(&failing)]);
-    assert_eq!(results(&replies[1])[1], written(0, 0));
 }
 
 #[test]

@@ -9,87 +9,41 @@ use crate::batch::fixture::{
 };
 
 #[test]
-fn counters_persist_and_are_restored_on_rollback() {
-    let mut fixture = Fixture::plain("");
-    assert_eq!(
-        fixture.one(FOO),
-        written(0, 0),
-        "zero on a fresh connection"
-    );
-    assert_eq!(
-        fixture.one("INSERT INTO foo VALUES (7, 'a'), (8, 'b')"),
-        written(8, 2)
-    );
-    assert_eq!(
-        fixture.one("CREATE TABLE bar (x)"),
-        written(8, 2),
-        "DDL must keep the counters"
-    );
-    assert_eq!(
-        fixture.one("SELECT * FROM foo"),
-        written(8, 2),
-        "a query must keep the counters"
-    );
-    assert_eq!(
-        fixture.one("PRAGMA user_version=3"),
-        written(8, 2),
-        "a pragma must keep the counters"
-    );
-    assert_eq!(
-        fixture.one("UPDATE foo SET name = 'c' WHERE id = 99"),
-        written(8, 0)
-    );
-    assert_eq!(fixture.one("DELETE FROM foo"), written(8, 2));
-    // Neither the rowid nor the change count of a rolled-back transaction may leak.
-    let replies = fixture.run(&[
-        transaction(&[
-            "INSERT INTO foo VALUES (50, 'x')",
-            "INSERT INTO foo VALUES (50, 'y')",
-        ]),
-        execute(&["CREATE TABLE baz (x)"]),
-        execute(&["-- nothing"]),
-    ]);
-    assert_eq!(
-        results(&replies[0]),
-        [written(50, 1), failed("UNIQUE constraint failed: foo.id")]
-    );
-    assert_eq!(results(&replies[1]), [written(8, 2)]);
-    assert_eq!(
-        results(&replies[2]),
-        [written(0, 0)],
-        "a comment must report zeros"
-    );
-    assert_eq!(
-        fixture.one("BEGIN; INSERT INTO foo VALUES (60, 'x'); ROLLBACK"),
-        written(8, 2)
-    );
-    assert_eq!(
-        fixture.rows("SELECT last_insert_rowid()").values,
-        [[Value::Integer(8)]]
-    );
-    assert_eq!(
-        fixture.one("INSERT INTO foo VALUES (9, 'd')"),
-        written(9, 1)
-    );
-    assert_eq!(fixture.one("DROP TABLE foo"), written(9, 1));
+fn result_counts_only_its_own_statement() {
+    let mut fixture = Fixture::plain(FOO);
+    let (texts, expected): (Vec<_>, Vec<_>) = [
+        ("INSERT INTO foo VALUES (7, 'a'), (8, 'b')", written(8, 2)),
+        ("CREATE TABLE bar (x)", written(0, 0)),
+        ("SELECT * FROM foo", written(0, 0)),
+        ("PRAGMA user_version=3", written(0, 0)),
+        (
+            "INSERT INTO foo VALUES (7, 'c') ON CONFLICT DO UPDATE SET name = 'd'",
+            written(0, 1),
+        ),
+        ("DELETE FROM foo", written(0, 2)),
+        ("-- nothing", written(0, 0)),
+        ("INSERT INTO bar(rowid) VALUES (8)", written(8, 1)),
+    ]
+    .into_iter()
+    .unzip();
+    assert_eq!(results(&fixture.run(&[execute(&texts)])[0]), expected);
 }
 
 #[test]
-fn rerun_starts_from_counters_before_batch() {
+fn rerun_of_a_batch_keeps_the_counters_of_each_request() {
     let mut fixture = with_abort_triggers();
-    assert_eq!(
-        fixture.one("INSERT INTO foo VALUES (10, 'ten')"),
-        written(10, 1)
-    );
     let replies = fixture.run(&[
-        execute(&["CREATE TABLE first (x)"]),
         execute(&["INSERT INTO foo VALUES (20, 'a'), (21, 'b')"]),
-        transaction(&["INSERT OR ROLLBACK INTO foo VALUES (30, 'c'), (31, 'taken')"]),
+        execute(&[
+            "INSERT INTO foo VALUES (25, 'c')",
+            "INSERT OR ROLLBACK INTO foo VALUES (30, 'd'), (31, 'taken')",
+            "INSERT INTO foo(id) VALUES (last_insert_rowid() + 1)",
+        ]),
         execute(&["CREATE TABLE last (x)"]),
     ]);
-    assert_eq!(results(&replies[0]), [written(10, 1)]);
-    assert_eq!(results(&replies[1]), [written(21, 2)]);
-    assert_eq!(results(&replies[3]), [written(21, 2)]);
+    assert_eq!(results(&replies[0]), [written(21, 2)]);
+    assert_eq!(results(&replies[1])[2], written(26, 1));
+    assert_eq!(results(&replies[2]), [written(0, 0)]);
 }
 
 #[test]

@@ -38,12 +38,12 @@ fn rollback_truncates_spooled_rows() {
     let setup = texts("CREATE TABLE t(id INTEGER PRIMARY KEY, v)");
     let mut fixture = Fixture::new(limits(10_000), false, &setup);
     let sql = format!(
-        "BEGIN | {} | SAVEPOINT a | {} | ROLLBACK TO a | {} | {} | COMMIT",
+        "BEGIN | {} | SAVEPOINT a | {} | ROLLBACK TO a | {} | COMMIT | {}",
         insert_range(1, 1000),
         insert_range(1001, 3000),
+        insert_range(5001, 5010),
         // Fails at its last row, after many of them were spooled.
         insert_range(-2000, 1),
-        insert_range(5001, 5010),
     );
     let batch = [request(&texts(&sql), false)];
     let (_, commits) = fixture.run(|leader| leader.run(&batch));

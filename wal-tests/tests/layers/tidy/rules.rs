@@ -68,7 +68,7 @@ const PORTABLE_RUSTIX: [(&str, &[&str]); 7] = [
             "statvfs",
         ],
     ),
-    ("io", &["Errno", "retry_on_intr"]),
+    ("io", &["Errno", "ioctl_fionread", "retry_on_intr"]),
     ("net", &["listen"]),
     ("param", &["page_size"]),
     (
