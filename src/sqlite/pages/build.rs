@@ -6,7 +6,6 @@
 //! defines every symbol.
 
 use std::env;
-use std::path::Path;
 
 /// The options of `libsqlite3-sys`, followed by ours.
 const OPTIONS: [&str; 22] = [
@@ -35,7 +34,7 @@ const OPTIONS: [&str; 22] = [
 ];
 
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+    println!("cargo::rerun-if-changed=sqlite.c");
     let Some(include) = env::var_os("DEP_SQLITE3_INCLUDE") else {
         println!(
             "cargo::error=Wallaby requires its bundled SQLite. Unset \
@@ -52,7 +51,8 @@ fn main() {
         build.opt_level(1);
     }
     build
-        .file(Path::new(&include).join("sqlite3.c"))
+        .include(include)
+        .file("sqlite.c")
         .warnings(false)
         .link_lib_modifier("+whole-archive")
         .compile("wallaby_sqlite3");

@@ -1,15 +1,14 @@
 //! Registers the functions behind the operators LIKE, GLOB and REGEXP.
 //!
-//! SQLite turns `name LIKE 'a%'` into a range of an index only for a function with a private flag,
-//! which its API cannot set. [`Definition`] is the one place where Wallaby relies on a private
-//! structure of SQLite, whose version is pinned. The structure is validated before it is written.
+//! SQLite turns `name LIKE 'a%'` into a range of an index only for a function with a flag that its
+//! API cannot set. `pages/sqlite.c` does that.
 
-use std::ffi::{CStr, CString, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int, c_void};
 
 use rusqlite::{Connection, ffi};
 use wallaby_pages::catch_callback_panic;
 
-use super::{Prepared, bytes_of, call_function, last_failure};
+use super::{bytes_of, call_function, last_failure};
 use crate::failure::Failure;
 
 /// Takes the pattern, the text, and the escape character if the call has one. NULL is `None`.
@@ -39,24 +38,16 @@ pub(crate) struct Wildcards {
 struct State {
     /// The planner reads these from the start of the user data.
     wildcards: [u8; 3],
-    /// The flags that the next call adds to the function's definition.
-    missing_flags: u32,
     matcher: Matcher,
 }
 
-/// The start of SQLite's `sqlite3_context`.
-#[repr(C)]
-struct Context {
-    result: *mut c_void,
-    definition: *mut Definition,
-}
-
-/// The start of SQLite's `FuncDef`. That of a registered function belongs to its connection.
-#[repr(C)]
-struct Definition {
-    arguments: i16,
-    flags: u32,
-    user_data: *mut c_void,
+unsafe extern "C" {
+    fn wallaby_mark_like(
+        database: *mut ffi::sqlite3,
+        name: *const c_char,
+        arguments: c_int,
+        is_case_sensitive: c_int,
+    ) -> c_int;
 }
 
 impl TextMatch {
@@ -64,9 +55,6 @@ impl TextMatch {
     pub(crate) fn install(self, connection: &Connection) -> Result<(), Failure> {
         let state = Box::new(State {
             wildcards: self.wildcards.map_or([0; 3], |it| it.characters),
-            missing_flags: self.wildcards.map_or(0, |it| {
-                FUNC_LIKE | if it.is_case_sensitive { FUNC_CASE } else { 0 }
-            }),
             matcher: self.matcher,
         });
         let mut flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS;
@@ -93,27 +81,24 @@ impl TextMatch {
                 return Err(last_failure(database, code));
             }
         }
-        if self.wildcards.is_none() {
+        let Some(wildcards) = self.wildcards else {
             return Ok(());
-        }
-        let called = call_with_nulls(connection, self.name, self.arguments);
-        // SAFETY: the function is still registered, and is not running.
-        if unsafe { (*state).missing_flags } == 0 {
-            Ok(())
-        } else {
-            called
+        };
+        // SAFETY: the connection is open and borrowed by this thread. The function's user data
+        // starts with its wildcards.
+        let code = unsafe {
+            wallaby_mark_like(
+                connection.handle(),
+                self.name.as_ptr(),
+                self.arguments.into(),
+                wildcards.is_case_sensitive.into(),
+            )
+        };
+        match code {
+            ffi::SQLITE_OK => Ok(()),
+            _ => Err(Failure::new(code, "a pattern function is not registered")),
         }
     }
-}
-
-/// Only a call reveals the definition of a function. A SELECT would first read the schema, which
-/// may be malformed. This statement calls the function, and then fails for lack of a file name.
-fn call_with_nulls(connection: &Connection, name: &CStr, arguments: u8) -> Result<(), Failure> {
-    let nulls = vec!["NULL"; arguments.into()].join(",");
-    let sql = format!("VACUUM INTO {}({nulls})", name.to_string_lossy());
-    let sql = CString::new(sql).expect("function names contain no NUL");
-    let (statement, _) = Prepared::new(connection, &sql, 0)?;
-    statement.expect("the SQL is not blank").step().map(drop)
 }
 
 unsafe extern "C" fn release(state: *mut c_void) {
@@ -133,10 +118,6 @@ unsafe extern "C" fn call(
     unsafe {
         call_function(context, || {
             let state = &mut *ffi::sqlite3_user_data(context).cast::<State>();
-            if state.missing_flags != 0 {
-                add_flags(context, count, state.missing_flags)?;
-                state.missing_flags = 0;
-            }
             let arguments = std::slice::from_raw_parts(arguments, count.unsigned_abs() as usize);
             let mut texts = [None; 3];
             for (text, &value) in texts.iter_mut().zip(arguments) {
@@ -152,30 +133,3 @@ unsafe extern "C" fn call(
         });
     }
 }
-
-/// # Safety
-/// `context` belongs to a running call, with `count` arguments, of a function that `install` has
-/// registered.
-unsafe fn add_flags(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    flags: u32,
-) -> Result<(), Failure> {
-    // SAFETY: the bundled SQLite has these layouts, and only this thread uses the connection.
-    unsafe {
-        let definition = (*context.cast::<Context>()).definition;
-        if c_int::from((*definition).arguments) != count
-            || (*definition).user_data != ffi::sqlite3_user_data(context)
-        {
-            let message = "this build of SQLite is not supported; build Wallaby with --locked";
-            return Err(Failure::new(ffi::SQLITE_INTERNAL, message));
-        }
-        (*definition).flags |= flags;
-    }
-    Ok(())
-}
-
-/// `SQLITE_FUNC_LIKE`.
-const FUNC_LIKE: u32 = 0x4;
-/// `SQLITE_FUNC_CASE`.
-const FUNC_CASE: u32 = 0x8;
