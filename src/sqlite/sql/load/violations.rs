@@ -24,7 +24,8 @@ pub struct ForeignKeyError {
 pub(crate) struct Violations {
     /// The number of rows, by child and parent table in lower case.
     counts: BTreeMap<(String, String), u64>,
-    unchecked: Vec<String>,
+    /// What is reported, but rejects no load.
+    notices: Vec<String>,
 }
 
 impl Violations {
@@ -50,13 +51,24 @@ impl Violations {
                 Ok::<(), Failure>(())
             });
             match checked {
-                Err(failure) if failure.is_sql_error() => found.unchecked.push(format!(
+                Err(failure) if failure.is_sql_error() => found.notices.push(format!(
                     "the foreign keys of table {child} could not be checked: {failure}"
                 )),
                 other => other?,
             }
         }
         Ok(found)
+    }
+
+    /// Accepts the references to tables that the load has dropped, because no other table ever
+    /// blocks DROP TABLE.
+    pub(crate) fn accept_dropped(&mut self, is_dropped: impl Fn(&str) -> bool) {
+        self.counts.retain(|tables, rows| {
+            let is_accepted = is_dropped(&tables.1);
+            self.notices
+                .extend(is_accepted.then(|| notice((tables, rows))));
+            !is_accepted
+        });
     }
 
     /// Returns the error that rejects a load if any pair of tables has more violations than it had
@@ -69,10 +81,13 @@ impl Violations {
 
     /// Returns the notices for a load that is committed despite violations.
     pub(crate) fn notices(self) -> Vec<String> {
-        let notice = |line| format!("foreign key violation: {line}; see PRAGMA foreign_key_check");
-        let notices = self.counts.iter().map(describe).map(notice);
-        notices.chain(self.unchecked).collect()
+        self.counts.iter().map(notice).chain(self.notices).collect()
     }
+}
+
+fn notice(violation: (&(String, String), &u64)) -> String {
+    let line = describe(violation);
+    format!("foreign key violation: {line}; see PRAGMA foreign_key_check")
 }
 
 fn describe(((child, parent), rows): (&(String, String), &u64)) -> String {

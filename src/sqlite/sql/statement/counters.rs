@@ -75,7 +75,7 @@ impl CounterTracker {
 
 impl ChangeCounters {
     /// Adds the result of the next statement of a text, which has one result for all of them.
-    pub(super) fn add(&mut self, keyword: Keyword, result: &StatementResult) {
+    pub(crate) fn add(&mut self, keyword: Keyword, result: &StatementResult) {
         if let StatementResult::Written {
             last_insert_id,
             rows_affected,

@@ -22,6 +22,7 @@ use crate::results::reply::{Outcome, Reply, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::schema::{schema_size, shadow_dependents};
+use crate::statement::counters::ChangeCounters;
 use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
 use crate::text::quotes::{self, Quotes};
 use crate::text::tokens::{self, Keyword};
@@ -77,10 +78,7 @@ pub(super) fn apply_checked(
         connection.execute_batch("PRAGMA defer_foreign_keys=OFF")?;
         let existing = table_names(connection)?;
         executor.guard.record_written_tables();
-        let mut result = StatementResult::Written {
-            last_insert_id: 0,
-            rows_affected: 0,
-        };
+        let mut result = ChangeCounters::default().into();
         let summary = match &import.content {
             ImportContent::Script(script) => {
                 apply_script(executor, connection, script, foreign_keys, &mut result)
@@ -103,7 +101,9 @@ pub(super) fn apply_checked(
         let is_changed = |table: &str| written.contains(table) || !existing.contains(table);
         // Only statements that run on behalf of a client can be cancelled.
         executor.guard.set_running(Mode::Write);
-        let violations = Violations::find(connection, is_changed)?;
+        let mut violations = Violations::find(connection, is_changed)?;
+        let remaining = table_names(connection)?;
+        violations.accept_dropped(|table| existing.contains(table) && !remaining.contains(table));
         let rejection = violations.rejection(baseline.as_ref().unwrap_or(&Violations::default()));
         let Some(rejection) = rejection.filter(|_| summary.enforces_foreign_keys) else {
             executor.reset_request(connection)?;
@@ -142,7 +142,7 @@ fn drop_libsql_tables(executor: &mut Executor, connection: &Connection) -> Resul
     failure.map_or(Ok(()), Err)
 }
 
-/// Runs a script, and leaves the result of its last statement in `result`.
+/// Runs a script, and leaves its result in `result`, as if it were one text.
 fn apply_script(
     executor: &mut Executor,
     connection: &Connection,
@@ -150,6 +150,7 @@ fn apply_script(
     foreign_keys: bool,
     result: &mut StatementResult,
 ) -> Result<Summary, Failure> {
+    let mut written = ChangeCounters::default();
     script.run(connection, foreign_keys, |statement| {
         if executor.is_cancelled() {
             return Err(cancelled());
@@ -157,11 +158,13 @@ fn apply_script(
         let sql = &statement.sql;
         let sql_bytes_max = executor.limits.sql_bytes_max;
         let is_long = i32::try_from(statement.weight()).is_ok_and(|bytes| bytes > sql_bytes_max);
-        if is_long && tokens::keyword(sql) == Keyword::Change {
-            let text = (Keyword::Change, sql.as_str());
-            *result = executor.with_request_counters(connection, text, |executor| {
+        let keyword = tokens::keyword(sql);
+        if is_long && keyword == Keyword::Change {
+            let own = executor.with_request_counters(connection, (keyword, sql), |executor| {
                 apply_long_statement(executor, connection, statement)
             })?;
+            written.add(keyword, &own);
+            *result = written.into();
             return Ok(executor.has_open_transaction());
         }
         let mut space = executor.result_space();
@@ -169,10 +172,12 @@ fn apply_script(
         let (outcome, failure) = executor.run(connection, statement, SCOPE, &mut space);
         // In case the statement set the pragma in a form that the script does not recognize.
         executor.settings.enforce_foreign_keys(connection, false)?;
-        // The reply to a forwarded load cannot carry spilled rows.
-        if !matches!(&outcome.result, StatementResult::Rows(rows) if rows.values.is_spilled()) {
-            *result = outcome.result;
-        }
+        written.add(keyword, &outcome.result);
+        *result = match outcome.result {
+            // The reply to a forwarded load cannot carry spilled rows.
+            StatementResult::Rows(rows) if !rows.values.is_spilled() => StatementResult::Rows(rows),
+            _ => written.into(),
+        };
         failure.map_or(Ok(executor.has_open_transaction()), Err)
     })
 }
