@@ -112,6 +112,7 @@ fn request(script: &mut Script<'_>, grammar: &mut Grammar<'_>) -> RqliteProgram 
         transaction: choice % 2 == 1,
         statement_timeout: Some(TIME_MAX),
         qualify_columns: choice.is_multiple_of(5),
+        needs_unique_columns: choice.is_multiple_of(11),
         ..RqliteProgram::new(
             match choice % 7 {
                 0 | 1 => RequestKind::Query,

@@ -75,6 +75,8 @@ pub struct RqliteProgram {
     pub statement_timeout: Option<Duration>,
     /// Whether a result column that refers directly to a table column is named `table.column`.
     pub qualify_columns: bool,
+    /// Whether a statement fails if two of its result columns have the same name.
+    pub needs_unique_columns: bool,
     /// Where an unknown name in double quotes is a string.
     pub quotes: Quotes,
 }
@@ -222,6 +224,7 @@ impl RqliteProgram {
             transaction: false,
             statement_timeout: None,
             qualify_columns: false,
+            needs_unique_columns: false,
             quotes: Quotes::default(),
         }
     }

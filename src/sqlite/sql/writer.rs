@@ -753,9 +753,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         quotes: request.quotes,
         stops_at_vacuum: false,
         statements_max: usize::MAX,
-        rows: RowFormat::Rqlite {
-            qualify_columns: request.qualify_columns,
-        },
+        rows: RowFormat::of(request),
     }
 }
 

@@ -338,7 +338,10 @@ fn body_with_too_many_values_is_rejected() {
     );
     assert_eq!(parse_statements(text.as_bytes()).unwrap().len(), 1);
     let followed = format!("[\"SELECT 1\"]{}", ",".repeat(1_000_001));
-    assert_eq!(parse_statements(followed.as_bytes()).unwrap().len(), 1);
+    assert_eq!(
+        parse_statements(followed.as_bytes()),
+        Err(ParseError::Trailing)
+    );
     let most = many("\"SELECT 1\"", 900_000);
     assert_eq!(parse_statements(most.as_bytes()).unwrap().len(), 900_000);
 }

@@ -171,6 +171,8 @@ fn data_version_changes_with_each_commit_on_every_connection() {
     let (leader, follower) = (cluster.address(0), cluster.address(1));
     reset(leader, "");
     let mut stream = hrana::Stream::new();
+    // The first stream commits the key for batons.
+    stream.execute(follower, "SELECT 1").unwrap();
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..10 {
         databases::execute(leader, "default", "UPDATE notes SET body = body || 'x'");

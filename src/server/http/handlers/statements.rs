@@ -82,6 +82,7 @@ pub(crate) async fn handle(
         transaction: parameters.flag("transaction"),
         statement_timeout: parameters.statement_timeout,
         qualify_columns: kind != RequestKind::Execute && parameters.flag("qualify_columns"),
+        needs_unique_columns: envelope.format.associative && !is_queued(kind, &parameters),
         quotes: quotes(server, &parameters),
         ..RqliteProgram::new(kind, statements)
     };

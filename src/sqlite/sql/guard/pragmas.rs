@@ -114,6 +114,8 @@ impl Flags {
     pub(crate) const CHECKED_QUOTES: Self = Self::UNUSED_PRAGMA;
     /// `query_only`, which would also stop the server's statements if SQLite enforced it.
     pub(crate) const QUERY_ONLY: Self = Self(1 << 14);
+    /// Result columns need different names. Only rqlite's API has it, so it shares a bit.
+    pub(crate) const UNIQUE_COLUMNS: Self = Self::QUERY_ONLY;
     /// An unknown name in double quotes is an error, and not a string.
     pub(crate) const STRICT_QUOTES: Self = Self(1 << 15);
 

@@ -1,8 +1,8 @@
 //! The encoding of a [`Program`] or a [`Segment`] between nodes.
 //!
 //! One record has the fields of both APIs. The sender gives the fields of the other API their
-//! default values, and the receiver ignores them. Only the rule for double quotes is in the
-//! session's state for both.
+//! default values, and the receiver ignores them. The options that rqlite's API has gained
+//! since are flags of the session's state, which older nodes ignore.
 
 use std::time::Duration;
 
@@ -97,6 +97,7 @@ impl Serialize for Program {
         let flags = &mut defaults.state.flags;
         flags.set(Flags::STRICT_QUOTES, program.quotes == Quotes::Strict);
         flags.set(Flags::CHECKED_QUOTES, program.quotes == Quotes::Checked);
+        flags.set(Flags::UNIQUE_COLUMNS, program.needs_unique_columns);
         let record = Record {
             kind: program.kind,
             transaction: program.transaction,
@@ -122,6 +123,7 @@ impl<'de> Deserialize<'de> for Program {
             transaction: record.transaction,
             statement_timeout: record.statement_timeout,
             qualify_columns: record.qualify_columns,
+            needs_unique_columns: record.state.flags.contains(Flags::UNIQUE_COLUMNS),
             quotes: match record.state.flags {
                 flags if flags.contains(Flags::STRICT_QUOTES) => Quotes::Strict,
                 flags if flags.contains(Flags::CHECKED_QUOTES) => Quotes::Checked,

@@ -1,6 +1,9 @@
 //! Collects the result rows of a statement.
 
+use rusqlite::ffi;
+
 use crate::failure::{Failure, RESULT_TOO_LARGE};
+use crate::program::RqliteProgram;
 use crate::raw::Prepared;
 use crate::results::packed_rows::{PackedRows, ValueRef};
 use crate::results::reply::{Rows, StatementResult};
@@ -19,6 +22,8 @@ const VALUE_UNAVAILABLE: &str = "result too large: out of memory for a long valu
 pub(crate) enum RowFormat {
     /// With rqlite's column types. For `qualify_columns`, see [`Request`](crate::values::Request).
     Rqlite { qualify_columns: bool },
+    /// Like `Rqlite`, but each row becomes an object, so the columns need different names.
+    Objects { qualify_columns: bool },
     /// With the column types exactly as declared.
     Declared,
     /// Like `Declared`, but the statement is suspended once its rows have this weight.
@@ -30,9 +35,19 @@ pub(crate) enum RowFormat {
 }
 
 impl RowFormat {
+    /// The format of a request of rqlite's API.
+    pub(crate) fn of(request: &RqliteProgram) -> Self {
+        let qualify_columns = request.qualify_columns;
+        if request.needs_unique_columns {
+            Self::Objects { qualify_columns }
+        } else {
+            Self::Rqlite { qualify_columns }
+        }
+    }
+
     /// Whether the statement belongs to a session, as opposed to a request of rqlite's API.
     pub(crate) fn is_session(self) -> bool {
-        !matches!(self, Self::Rqlite { .. })
+        !matches!(self, Self::Rqlite { .. } | Self::Objects { .. })
     }
 
     /// The same format without suspension.
@@ -75,9 +90,20 @@ fn collect(
     format: RowFormat,
     space: &mut ResultSpace,
 ) -> Result<Rows, Failure> {
-    let qualify_columns =
-        matches!(format, RowFormat::Rqlite { qualify_columns } if qualify_columns);
+    let qualify_columns = matches!(
+        format,
+        RowFormat::Rqlite { qualify_columns } | RowFormat::Objects { qualify_columns }
+            if qualify_columns
+    );
+    // The first step of a write makes all its changes, so its names are checked before.
+    let is_read = prepared.is_read_only();
+    if !is_read {
+        check_names(prepared, format)?;
+    }
     let mut has_row = prepared.step()?;
+    if is_read {
+        check_names(prepared, format)?;
+    }
     // Read the columns after the first step, which recompiles the statement if the schema changed.
     let column_count = prepared.column_count();
     let types: Vec<_> = (0..column_count)
@@ -137,6 +163,24 @@ fn collect(
         prepared.reset();
     }
     Ok(rows)
+}
+
+/// Fails if the rows become objects, and one column would hide another.
+fn check_names(prepared: &Prepared, format: RowFormat) -> Result<(), Failure> {
+    let RowFormat::Objects { qualify_columns } = format else {
+        return Ok(());
+    };
+    let name = |column| column_name(prepared, column, qualify_columns);
+    let mut names: Vec<_> = (0..prepared.column_count()).map(name).collect();
+    names.sort_unstable();
+    let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) else {
+        return Ok(());
+    };
+    let message = format!(
+        "two result columns are named {name:?}, and an object can hold only one; rename one with \
+         AS, or omit `associative`"
+    );
+    Err(Failure::new(ffi::SQLITE_ERROR, message))
 }
 
 /// Returns the name of a result column. An alias (from `AS` or a view) is never qualified, because

@@ -15,6 +15,7 @@ use wal_tests::{databases, hrana, scratch};
 use super::fixture::{
     Archive, assert_contains, insert, kill_all, printed, rows, start, wait_healthy,
 };
+use super::init::{assert_waiting, init};
 use crate::security::raw;
 
 #[test]
@@ -164,10 +165,16 @@ fn recovered_older_database_keeps_foreign_keys_off() {
     let example = unpack("0.6.0-cluster");
     let archive = Archive::new();
     copy(&example.path().join("archive"), &archive.path("archive"));
-    let mut cluster = archive.start(1, &[]);
-    assert_eq!(rows(&mut cluster), [1]);
-    let setting = databases::query(cluster.address(0), "default", "PRAGMA foreign_keys");
-    assert_eq!(setting, json!([[0]]));
+    let mut cluster = archive.prepare(1, &[]);
+    cluster.start_node(0);
+    assert_waiting(&mut cluster);
+    init(&cluster, &["-recover", &archive.url]).unwrap();
+    databases::wait_settled(&mut cluster);
+    databases::create(cluster.address(0), "new");
+    for (name, is_on) in [("default", 0), ("asleep", 0), ("new", 1)] {
+        let setting = databases::query(cluster.address(0), name, "PRAGMA foreign_keys");
+        assert_eq!(setting, json!([[is_on]]), "{name}");
+    }
 }
 
 #[test]

@@ -179,6 +179,40 @@ fn declared_type_converts_only_where_nothing_is_lost() {
     }
 }
 
+#[test]
+fn equal_column_names_fail_an_associative_statement_before_it_writes() {
+    let mut cluster = with_foo(2, &[]);
+    let follower = 1 - cluster.wait_leader();
+    let join = "SELECT a.id, b.id FROM foo a, foo b";
+    let insert = "INSERT INTO foo(name) VALUES('new')";
+    let delete = "DELETE FROM foo RETURNING *, id";
+    for (path, body) in [
+        ("/db/query?associative", json!([join])),
+        ("/db/query?associative&level=weak", json!([join])),
+        ("/db/execute?associative", json!([delete])),
+        ("/db/request?associative&transaction", json!([insert, join])),
+        (
+            "/db/request?associative",
+            json!(["BEGIN", insert, delete, "COMMIT"]),
+        ),
+    ] {
+        let response = post(&cluster, follower, path, &body.to_string());
+        assert!(
+            response.contains(r#"columns are named \"id\""#),
+            "{path}: {response}"
+        );
+        assert_eq!(count(&cluster), 2, "{path}");
+    }
+    let qualified = json!(["SELECT foo.name, s.name FROM foo, sqlite_schema s"]).to_string();
+    let response = post(
+        &cluster,
+        0,
+        "/db/query?associative&qualify_columns",
+        &qualified,
+    );
+    assert!(response.contains(r#"{"foo.name":"fiona","#), "{response}");
+}
+
 /// `serde_json` parses the string of such an object as JSON, with a new limit on its depth.
 #[test]
 fn json_nested_in_strings_does_not_overflow_the_stack() {
