@@ -3,11 +3,13 @@
 //! programs.
 
 use std::path::Path;
+use std::time::Duration;
 
 use rusqlite::Connection;
 use rusqlite::types::Value;
+use serde_json::json;
 use wal_tests::cluster::{Formation, ProcessCluster};
-use wal_tests::third_party::{NO_PROXIES, Setup, command, go, sources};
+use wal_tests::third_party::{NO_PROXIES, Setup, command, go, run_with_timeout, sources};
 
 /// CI runs this test too.
 #[test]
@@ -81,14 +83,30 @@ fn compare_go(folder: &'static str, package: &str) {
     compare(&setup, &project, &[program], 3);
 }
 
-/// Runs each step of `program` on a local file and through a follower, and compares the databases.
+/// Compares `program` without and with the login for migrations.
 fn compare(setup: &Setup, project: &Path, program: &[&str], steps: usize) {
+    for is_migrator in [false, true] {
+        compare_as(setup, project, program, steps, is_migrator);
+    }
+}
+
+/// Runs each step of `program` on a local file and through a follower, and compares the databases.
+/// Only without the login may a step fail: with an error that names it, and without losing a row.
+fn compare_as(setup: &Setup, project: &Path, program: &[&str], steps: usize, is_migrator: bool) {
+    let directory = wal_tests::scratch::on_disk();
+    let users = directory.path().join("users.json");
+    let user = json!({"username": "*", "perms": ["all"], "libsql_foreign_keys": !is_migrator});
+    std::fs::write(&users, json!([user]).to_string()).unwrap();
     // An overloaded machine can stall a client for seconds.
-    let flags = ["-transaction-idle-timeout", "60s"];
+    let flags = [
+        "-transaction-idle-timeout",
+        "60s",
+        "-auth",
+        users.to_str().unwrap(),
+    ];
     let mut cluster = ProcessCluster::start(3, &Formation::Join, &flags);
     let follower = (cluster.wait_leader() + 1) % 3;
     let follower = cluster.address(follower).to_owned();
-    let directory = wal_tests::scratch::on_disk();
     let file = directory.path().join("local.db");
     let urls = [
         format!("file:{}", file.display()),
@@ -96,11 +114,25 @@ fn compare(setup: &Setup, project: &Path, program: &[&str], steps: usize) {
     ];
     let mut previous_schema = Vec::new();
     for step in 1..=steps {
-        for url in &urls {
+        let [local, replicated] = urls.each_ref().map(|url| {
             let mut run = command(program);
             run.args([&step.to_string(), url]);
             run.current_dir(project).envs(NO_PROXIES);
-            setup.run(run);
+            run
+        });
+        setup.run(local);
+        let ended = run_with_timeout(replicated, TIMEOUT).unwrap().unwrap();
+        if !ended.success {
+            let names_login = ended.output.contains("libsql_foreign_keys=false");
+            assert!(
+                names_login && !is_migrator,
+                "{program:?} {step}: {}",
+                ended.output
+            );
+            let snapshot = cluster.assert_identical();
+            assert_eq!(rows(&cluster.open(&snapshot), JOINED).len(), 3);
+            println!("{program:?} needs the login for step {step}");
+            return;
         }
         let local = Connection::open(&file).unwrap();
         if step == 1 {
@@ -149,6 +181,7 @@ fn rows(database: &Connection, sql: &str) -> Vec<Vec<Value>> {
     rows.unwrap().map(Result::unwrap).collect()
 }
 
+const TIMEOUT: Duration = Duration::from_secs(120);
 const ROWS: [&str; 2] = [
     "INSERT INTO authors (id, name, likes) VALUES (1, 'Ada', 7), (2, 'Grace', 0), (5, 'Alan', -3)",
     "INSERT INTO posts (author_id, title) VALUES (1, 'Notes'), (1, 'Letters'), (5, 'Numbers')",

@@ -41,7 +41,7 @@ const EXPRESSIONS: [&str; 11] = [
     "'subquery', (SELECT randomblob(4))",
     "'sum', randomblob(4+4)",
     "'nested', hex(randomblob(abs(random() % 8) + 1))",
-    "'counters', last_insert_rowid() || '/' || total_changes()",
+    "'counters', changes() || '/' || total_changes()",
 ];
 
 /// Statements with the number of rows that each adds to `stored`.

@@ -171,7 +171,7 @@ fn dump_of_edge_cases_round_trips() {
     let download = client().download(first.address(0), "/db/backup?fmt=sql");
     let dump = download.unwrap().bytes;
     assert!(!dump.windows(2).any(|two| two == b";;"));
-    for flags in [&[][..], &["-fk"]] {
+    for flags in [&[][..], &["-fk=false"]] {
         let mut second = ProcessCluster::start(1, &Formation::Join, flags);
         let response = load(&second, 0, &dump);
         assert_eq!(response.status, 200);
@@ -187,7 +187,7 @@ fn dump_of_edge_cases_round_trips() {
         let orphan = "INSERT INTO child VALUES(99)";
         let outcome = second.client().execute_sql(second.address(0), orphan);
         let rejected = format!("{outcome:?}").contains("FOREIGN KEY constraint failed");
-        assert_eq!(rejected, !flags.is_empty(), "{outcome:?}");
+        assert_eq!(rejected, flags.is_empty(), "{outcome:?}");
     }
 }
 
@@ -218,7 +218,7 @@ fn sql_load_returns_one_result_or_rolls_back() {
         .unwrap();
     assert_eq!(kept, "1,2");
     let compressed = load(&cluster, 0, &gzip(b"DELETE FROM t WHERE a > 1"));
-    let deleted = "{\"results\":[{\"last_insert_id\":2,\"rows_affected\":1}]}";
+    let deleted = "{\"results\":[{\"rows_affected\":1}]}";
     assert_eq!(compressed.body, deleted);
 }
 

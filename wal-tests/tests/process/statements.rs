@@ -229,7 +229,7 @@ fn explain_executes_nothing() {
     for (path, result) in [
         ("/db/query", plan.as_str()),
         ("/db/request", &plan),
-        ("/db/execute", r#"{"last_insert_id":2,"rows_affected":2}"#),
+        ("/db/execute", "{}"),
     ] {
         check(
             &cluster,
@@ -360,7 +360,7 @@ COMMIT;
 
 #[test]
 fn dump_executes_in_every_request_form() {
-    for flags in [&["-fk"][..], &[]] {
+    for flags in [&["-fk=false"][..], &[]] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         for form in ["text", "string", "lines"] {
             let reset = r#"["DROP TABLE IF EXISTS child", "DROP TABLE IF EXISTS parent"]"#;
@@ -384,14 +384,13 @@ fn dump_executes_in_every_request_form() {
                 "SELECT name FROM child JOIN parent ON parent = parent.id",
                 r#"{"columns":["name"],"types":["text"],"values":[["a;b"]]}"#,
             );
-            // As in rqlite, the dump's pragma persists on this endpoint.
-            let orphan = r#"{"last_insert_id":2,"rows_affected":1}"#;
-            check(
+            let orphan = post(
                 &cluster,
+                0,
                 "/db/execute",
-                "INSERT INTO child VALUES(2, 99)",
-                orphan,
+                r#"["INSERT INTO child VALUES(2, 99)"]"#,
             );
+            assert_eq!(orphan.contains("FOREIGN KEY"), flags.is_empty(), "{orphan}");
         }
         cluster.assert_healthy_logs();
     }
@@ -405,10 +404,9 @@ fn transaction_cannot_span_requests() {
     let run =
         |path: &str, texts: &[&str]| post(&cluster, follower, path, &json!(texts).to_string());
     let counters = |id: u32| format!(r#"{{"last_insert_id":{id},"rows_affected":1}}"#);
-    let old = r#"{"last_insert_id":2,"rows_affected":2}"#;
     assert_eq!(
         run("/db/execute", &["BEGIN", &insert(3), "COMMIT"]),
-        format!("{{\"results\":[{old},{},{}]}}", counters(3), counters(3))
+        format!("{{\"results\":[{{}},{},{{}}]}}", counters(3))
     );
     let left = run("/db/request", &[&insert(4), "BEGIN", &insert(5)]);
     assert!(left.starts_with(&format!(

@@ -2,7 +2,7 @@
 
 use super::fixture::relaxed_options;
 use rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY;
-use wallaby_sql::{ErrorCode, Reply, RequestKind, RqliteProgram, StepError, Value, WriterOptions};
+use wallaby_sql::{ErrorCode, Reply, RequestKind, RqliteProgram, StepError, WriterOptions};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, results, transaction, with_abort_triggers, written,

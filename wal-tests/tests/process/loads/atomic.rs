@@ -12,7 +12,7 @@ use super::{FAMILY, Node, assert_contains};
 
 #[test]
 fn failed_sql_load_changes_nothing() {
-    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &["-fk"]);
+    let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
     let follower = (cluster.wait_leader() + 1) % 3;
     let node = Node::of(&cluster, follower);
     node.load("", FAMILY).unwrap();
@@ -82,7 +82,7 @@ fn failed_sql_load_changes_nothing() {
 
 #[test]
 fn mistyped_column_in_double_quotes_loads_nothing() {
-    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let node = Node::of(&cluster, 0);
     let old = r#"CREATE TABLE s(title UNIQUE DEFAULT "new" CHECK(title != "none"),
             parent REFERENCES s(title) ON DELETE CASCADE, label AS (title || "!"));
@@ -115,9 +115,7 @@ fn mistyped_column_in_double_quotes_loads_nothing() {
             assert_eq!(node.dump(), dump, "{query}: {mistyped}");
         }
     }
-    // rqlite's API still accepts such strings.
-    node.execute(r#"DROP TABLE words; DROP VIEW v; DROP TABLE s; DELETE FROM history WHERE "a b""#);
-    node.execute("DROP TABLE history");
+    node.execute("DROP TABLE words; DROP VIEW v; DROP TABLE s; DROP TABLE history");
     for query in ["", "replace"] {
         node.load(query, &dump).unwrap();
         assert_eq!(node.dump(), dump);
@@ -126,7 +124,7 @@ fn mistyped_column_in_double_quotes_loads_nothing() {
 
 #[test]
 fn foreign_keys_are_checked_at_the_end() {
-    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let node = Node::of(&cluster, 0);
     let children_first =
         "CREATE TABLE c(p REFERENCES p ON DELETE CASCADE); INSERT INTO c VALUES(1);
@@ -166,7 +164,7 @@ fn foreign_keys_are_checked_at_the_end() {
 
 #[test]
 fn loads_do_not_change_settings_for_other_clients() {
-    for (flags, value) in [(&["-fk"][..], "OFF"), (&[], "ON")] {
+    for (flags, value) in [(&[][..], "OFF"), (&["-fk=false"], "ON")] {
         let cluster = ProcessCluster::start(1, &Formation::Join, flags);
         let node = Node::of(&cluster, 0);
         node.execute(FAMILY);
@@ -177,14 +175,14 @@ fn loads_do_not_change_settings_for_other_clients() {
         ] {
             let loaded = node.load("", format!("PRAGMA foreign_keys={value};{rest}"));
             assert_eq!(loaded.is_err(), rest.ends_with("nonsense"));
-            assert_eq!(node.enforces_foreign_keys(), !flags.is_empty(), "{rest}");
+            assert_eq!(node.enforces_foreign_keys(), flags.is_empty(), "{rest}");
         }
     }
 }
 
 #[test]
 fn import_replace_swaps_the_database_for_a_dump() {
-    let cluster = ProcessCluster::start(1, &Formation::Join, &["-fk"]);
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
     let (node, dir) = (Node::of(&cluster, 0), scratch::on_disk());
     node.execute(FAMILY);
     let (dump, file) = (node.dump(), dir.path().join("dump.sql"));

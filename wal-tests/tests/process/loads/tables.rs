@@ -15,8 +15,8 @@ fn table_import_requires_replace_and_never_cascades() {
     let dir = scratch::on_disk();
     let complete = sqlite3(dir.path(), "complete", FAMILY);
     let old = sqlite3(dir.path(), "old", &FAMILY.replace(", (2)", ""));
-    for flags in [&["-fk"][..], &[]] {
-        let cluster = ProcessCluster::start(1, &Formation::Join, flags);
+    for foreign_keys in ["-foreign-keys", "-foreign-keys=false"] {
+        let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
         let node = Node::of(&cluster, 0);
         node.command(&["import", "-tables", "c, p", &complete])
             .unwrap();
@@ -33,15 +33,19 @@ fn table_import_requires_replace_and_never_cascades() {
             .unwrap();
         assert_eq!(node.dump(), before);
 
-        let imported = node.command(&["import", "-replace", "-tables", "p", &old]);
-        assert_eq!(imported.is_ok(), flags.is_empty(), "{imported:?}");
+        let imported = node.command(&["import", "-replace", foreign_keys, "-tables", "p", &old]);
+        assert_eq!(
+            imported.is_ok(),
+            foreign_keys.ends_with("false"),
+            "{imported:?}"
+        );
         assert_eq!(node.dump() == before, imported.is_err());
         assert_contains(
             &format!("{imported:?}"),
             "1 row in table c without a parent row in table p",
         );
         assert_eq!(node.rows("SELECT p FROM c"), json!([[1], [2]]));
-        assert_eq!(node.enforces_foreign_keys(), !flags.is_empty());
+        assert!(node.enforces_foreign_keys());
     }
 }
 

@@ -90,7 +90,7 @@ fn assert_request_routing(cluster: &mut ProcessCluster) {
         (follower, "linearizable", true),
         (2, "weak", false),
         (2, "strong", false),
-        (follower, "auto", false),
+        (follower, "auto", true),
     ] {
         let response = query(cluster, node, level);
         assert_eq!(response.status, 200, "{level}: {}", response.body);

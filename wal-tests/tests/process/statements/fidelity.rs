@@ -117,6 +117,12 @@ fn body_with_a_part_that_would_be_lost_is_rejected() {
         &latin_1[2..latin_1.len() - 2],
     );
     assert_eq!(plain.unwrap().status, 400);
+    assert_eq!(count(&cluster), 2);
+}
+
+#[test]
+fn libsql_body_with_a_value_that_would_be_lost_is_rejected() {
+    let cluster = with_foo(1, &[]);
     for (params, expected) in [
         (r#"{"a": 1, "b": 2}"#, "no parameter named"),
         (r#"{"a": 1, ":a": 2}"#, "has two values"),

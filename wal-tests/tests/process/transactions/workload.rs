@@ -247,11 +247,10 @@ pub(super) fn write_without_counters(random: &mut Random) -> String {
     }
 }
 
-/// Returns a write for rqlite's API. Only there does DROP TABLE run foreign key actions, and fail.
+/// Returns a write for rqlite's API.
 pub(super) fn rqlite_write(random: &mut Random) -> String {
     match random.below(100) {
-        0 => "DROP TABLE owners".to_owned(),
-        1 => "VACUUM".to_owned(),
+        0 => "VACUUM".to_owned(),
         _ => write_without_counters(random),
     }
 }

@@ -1,6 +1,6 @@
 //! Requests of rqlite's API, which run on the oracle while they are being generated.
 //!
-//! Only their errors are compared, because all clients of this API share the change counters.
+//! Only their errors are compared, because the counters of this API differ from SQLite's.
 
 use serde_json::{Value, json};
 use wal_tests::hrana::Error;
@@ -9,10 +9,8 @@ use wal_tests::seed::Random;
 use crate::transactions::client;
 use crate::transactions::oracle::Oracle;
 
-/// The server's error for COMMIT or ROLLBACK outside a transaction.
-const NO_TRANSACTION: &str = "explicit transactions cannot span requests: send BEGIN and COMMIT \
-    within one request, or use the `transaction` parameter; for interactive transactions, use a \
-    libSQL client (wallaby help transactions)";
+const NOT_RUN: &str = "not run, because an earlier error has rolled back its transaction; run the \
+    whole transaction again";
 
 /// A request, and the errors that the oracle predicts.
 pub(super) struct Request<'a> {
@@ -74,7 +72,7 @@ impl<'a> Request<'a> {
         self.run("ROLLBACK");
     }
 
-    /// The client's own transaction continues after an error.
+    /// So does the client's own transaction, whose later statements fail.
     fn push_explicit_transaction(&mut self, random: &mut Random, statements: &[String]) {
         let (start, end) = random.pick(&[
             ("BEGIN", "COMMIT"),
@@ -86,13 +84,25 @@ impl<'a> Request<'a> {
         self.push(start);
         for sql in statements {
             if random.chance(10) {
-                self.push("VACUUM");
+                self.push_in_transaction("VACUUM");
             }
-            self.push(sql);
+            self.push_in_transaction(sql);
         }
-        self.push(end);
-        if !self.oracle.is_autocommit() {
-            self.push("ROLLBACK");
+        self.push_in_transaction(end);
+        if end == "ROLLBACK TO a" {
+            self.push_in_transaction("ROLLBACK");
+        }
+    }
+
+    fn push_in_transaction(&mut self, sql: &str) {
+        if self.errors.iter().any(Option::is_some) {
+            self.statements.push(sql.to_owned());
+            self.errors.push(Some(NOT_RUN.to_owned()));
+            return;
+        }
+        self.push(sql);
+        if self.errors.iter().any(Option::is_some) {
+            self.run("ROLLBACK");
         }
     }
 
@@ -108,9 +118,6 @@ impl<'a> Request<'a> {
     /// Runs a statement on the oracle, and returns its error.
     fn run(&self, sql: &str) -> Option<String> {
         match self.oracle.execute(sql).err()? {
-            Error::Step { message, .. } if message.ends_with("no transaction is active") => {
-                Some(NO_TRANSACTION.to_owned())
-            }
             Error::Step { message, .. } => Some(message),
             other => panic!("{other:?}"),
         }
