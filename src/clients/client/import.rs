@@ -212,8 +212,8 @@ pub(crate) fn upload(
             Ok(false) => format!("{}, read as SQL: {message}", file.display()),
             _ => message.to_owned(),
         };
-        // Replacing the database would not cure that.
-        let is_additive = is_additive && !message.contains(SQLITE_SYNTAX_ERROR);
+        // A dump fails on the objects that exist. For a migration, replacing would be disastrous.
+        let is_additive = is_additive && message.contains(SQLITE_EXISTS_ERROR);
         return Err(ClientError::Load {
             message,
             is_additive,
@@ -267,6 +267,6 @@ pub fn is_sqlite(file: &Path) -> Result<bool, ClientError> {
     Ok(found == MAGIC)
 }
 
-const SQLITE_SYNTAX_ERROR: &str = "syntax error";
+const SQLITE_EXISTS_ERROR: &str = "already exists";
 const MAGIC: &[u8] = b"SQLite format 3\0";
 const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];

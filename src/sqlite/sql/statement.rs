@@ -308,7 +308,7 @@ impl Executor {
                 linear::admit(&self.guard, &mut self.control, connection, &statement.sql)
             })
             .and_then(|()| self.run_text(connection, statement, scope, space))
-            .map_err(|failure| self.end_failed_text(connection, scope, failure));
+            .map_err(|failure| self.end_failed_text(connection, (&statement.sql, scope), failure));
         self.transaction.end_text(self.statements_kept.is_some());
         if self.is_aborted(connection) {
             self.transaction.forget();

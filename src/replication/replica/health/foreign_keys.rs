@@ -56,8 +56,9 @@ fn not_enforced() -> Problem {
     Problem::warning(
         "The schema has foreign keys, but rqlite's API does not enforce them, because an earlier \
          release has created the database.",
-        "Run PRAGMA foreign_key_check, and make sure that no REPLACE of your application would \
-         cascade. Then start all nodes with --fk. To leave them off, use --fk=false.",
+        "In each database, correct the rows that PRAGMA foreign_key_check lists, and make sure \
+         that no REPLACE would cascade. Then add --fk to the flags of all nodes. To leave foreign \
+         keys off, add --fk=false.",
     )
 }
 

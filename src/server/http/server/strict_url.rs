@@ -1,4 +1,4 @@
-//! Strict URL validation for requests that write, replace data or change the cluster.
+//! Strict URL validation for requests that write, copy or replace data, or change the cluster.
 //!
 //! A typo can change the effect of such a request: `/db/execute?transactions` would not be atomic,
 //! and `/db/load?table=p` would replace the whole database. Reads ignore unknown parameters.
@@ -15,6 +15,8 @@ use crate::server::routes::{Endpoint, Route};
 pub(crate) enum UrlError {
     #[error("unknown parameter {0:?}; this endpoint uses: {1}")]
     Unknown(String, &'static str),
+    #[error("`database` selects no database here; put /d/NAME before the path")]
+    Database,
     #[error("unexpected text after {0}; parameters follow a single `?`")]
     PathSuffix(&'static str),
     #[error("the value of {0:?} contains another parameter; separate parameters with `&`")]
@@ -34,7 +36,24 @@ pub(crate) fn validate(
     path: &str,
     parameters: &Parameters,
 ) -> Result<(), UrlError> {
+    // Other endpoints have this parameter. Here the request would reach the wrong database.
+    let uses_data = matches!(
+        route.endpoint,
+        Endpoint::Statements(_)
+            | Endpoint::Hrana(_)
+            | Endpoint::Backup
+            | Endpoint::Dump
+            | Endpoint::Changes
+            | Endpoint::Load
+    );
+    if uses_data && parameters.text("database").is_some() {
+        return Err(UrlError::Database);
+    }
     let used = match route.endpoint {
+        Endpoint::Backup => {
+            let used = "fmt, tables, vacuum, compress, noleader, redirect, timeout";
+            return validate_names(parameters, used);
+        }
         Endpoint::Statements(RequestKind::Execute) => {
             return validate_write(route, path, parameters, EXECUTE_PARAMETERS);
         }
@@ -42,7 +61,7 @@ pub(crate) fn validate(
             return validate_write(route, path, parameters, REQUEST_PARAMETERS);
         }
         Endpoint::Hrana(_) => {
-            return validate_write(route, path, parameters, "timeout, strict_quotes");
+            return validate_write(route, path, parameters, "timeout, level, strict_quotes");
         }
         Endpoint::Load => {
             "tables, replace, timeout, redirect, pretty, timings, identity, origin, mount_file"
@@ -97,6 +116,10 @@ fn validate_write(
     if path.trim_end_matches('/') != route.path {
         return Err(UrlError::PathSuffix(route.path));
     }
+    validate_names(parameters, used)
+}
+
+fn validate_names(parameters: &Parameters, used: &'static str) -> Result<(), UrlError> {
     let mut names = parameters.all().iter().map(|(name, _)| name);
     match names.find(|name| !parameters::is_known(name)) {
         Some(name) => Err(UrlError::Unknown(name.clone(), used)),

@@ -13,8 +13,9 @@ pub(crate) enum Denial {
     #[error("not authorized")]
     LoadExtension,
     #[error(
-        "last_insert_rowid() has no value, because this request has not inserted a row yet; send \
-         it in one request with the INSERT, or use the last_insert_id of that response"
+        "last_insert_rowid() has no value, because this request has not inserted a row yet, or \
+         its last insert has failed; send it in one request with the INSERT, or use the \
+         last_insert_id of that response"
     )]
     NoRowid,
     #[error("not authorized: PRAGMA {name}={value}: {reason}")]

@@ -67,6 +67,11 @@ impl CounterTracker {
         };
     }
 
+    /// Makes `last_insert_rowid()` an error until the next insert.
+    pub(crate) const fn forget_rowid(&mut self) {
+        self.current.last_insert_id = NO_ROWID;
+    }
+
     /// Restores earlier values after a rollback.
     pub(crate) fn restore(&mut self, counters: ChangeCounters) {
         self.current = counters;
@@ -125,8 +130,7 @@ impl Executor {
             let counted = self.counters.current;
             own.rows_affected = counted.rows_affected;
             // An UPDATE or DELETE of a full-text table inserts into its shadow tables.
-            let is_insert = || Tokens::new(sql).any(|token| token.is_word("INTO"));
-            if counted.last_insert_id != NO_ROWID && is_insert() {
+            if counted.last_insert_id != NO_ROWID && is_insert(sql) {
                 own.last_insert_id = counted.last_insert_id;
                 request.last_insert_id = counted.last_insert_id;
             }
@@ -195,6 +199,11 @@ impl SessionChanges {
     pub(crate) fn rows_changed(self, connection: &Connection) -> i64 {
         total_changes(connection) - self.connection_total
     }
+}
+
+/// Whether the text has an INSERT or a REPLACE.
+pub(super) fn is_insert(sql: &str) -> bool {
+    Tokens::new(sql).any(|token| token.is_word("INTO"))
 }
 
 fn total_changes(connection: &Connection) -> i64 {

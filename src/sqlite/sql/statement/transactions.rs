@@ -9,7 +9,7 @@ use crate::results::reply::Outcome;
 use crate::session::control::BeginMode;
 use crate::session::progress::SessionState;
 use crate::statement::client_transaction::Savepoints;
-use crate::statement::counters::CounterTracker;
+use crate::statement::counters::{self, CounterTracker};
 use crate::text::tokens::Keyword;
 
 /// The error for COMMIT or ROLLBACK in a request with `transaction`.
@@ -94,7 +94,7 @@ impl Executor {
     pub(super) fn end_failed_text(
         &mut self,
         connection: &Connection,
-        scope: Scope,
+        (sql, scope): (&str, Scope),
         failure: Failure,
     ) -> Failure {
         if self.is_aborted(connection) {
@@ -105,9 +105,14 @@ impl Executor {
         if stays_open && !connection.is_autocommit() {
             return failure;
         }
+        let may_lose_row = self.has_open_transaction() || counters::is_insert(sql);
         let undone = self
             .transaction
             .abandon(connection, &mut self.control, &mut self.counters);
+        // Later statements would take an earlier row for the one that is missing.
+        if may_lose_row && !scope.rows.is_session() {
+            self.counters.forget_rowid();
+        }
         // If that has failed, the whole batch was rolled back instead.
         undone
             .err()

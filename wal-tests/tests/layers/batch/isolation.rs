@@ -36,7 +36,7 @@ fn rerun_of_a_batch_keeps_the_counters_of_each_request() {
         execute(&["INSERT INTO foo VALUES (20, 'a'), (21, 'b')"]),
         execute(&[
             "INSERT INTO foo VALUES (25, 'c')",
-            "INSERT OR ROLLBACK INTO foo VALUES (30, 'd'), (31, 'taken')",
+            "UPDATE OR ROLLBACK foo SET name = 'taken'",
             "INSERT INTO foo(id) VALUES (last_insert_rowid() + 1)",
         ]),
         execute(&["CREATE TABLE last (x)"]),

@@ -483,8 +483,9 @@ fn counters_belong_to_their_request() {
     let line = "INSERT INTO line VALUES (last_insert_rowid())";
     let no_rowid = || {
         failed(
-            "last_insert_rowid() has no value, because this request has not inserted a row yet; \
-             send it in one request with the INSERT, or use the last_insert_id of that response",
+            "last_insert_rowid() has no value, because this request has not inserted a row yet, \
+             or its last insert has failed; send it in one request with the INSERT, or use the \
+             last_insert_id of that response",
         )
     };
     let duplicate = || failed("UNIQUE constraint failed: foo.id");
@@ -494,6 +495,10 @@ fn counters_belong_to_their_request() {
         &[
             (&[order, line], vec![written(1, 1), written(1, 1)]),
             (&[line], vec![no_rowid()]),
+            (
+                &["INSERT INTO foo VALUES (2)", order, line],
+                vec![written(2, 1), duplicate(), no_rowid()],
+            ),
             (
                 &["INSERT INTO foo VALUES (5), (1)", line],
                 vec![duplicate(), no_rowid()],

@@ -149,7 +149,7 @@ fn older_database_keeps_foreign_keys_off_until_the_nodes_have_the_flag() {
                     .json(cluster.address(0), "/status?key=health")?;
                 let problems = problems.to_string();
                 problems
-                    .contains("all nodes with --fk")
+                    .contains("add --fk to the flags")
                     .then_some(())
                     .ok_or(problems)
             });
