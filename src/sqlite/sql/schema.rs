@@ -7,6 +7,7 @@ pub(crate) mod schema_log;
 pub(crate) mod schema_size;
 pub(crate) mod shadow_dependents;
 pub(crate) mod shadow_tables;
+pub(crate) mod stored_patterns;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;

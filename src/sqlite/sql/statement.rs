@@ -50,6 +50,7 @@ use crate::results::reply::{Outcome, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::results::result_space::ResultSpace;
 use crate::schema::alter_column::AlterColumn;
+use crate::schema::stored_patterns;
 use crate::session::control::BeginMode;
 use crate::statement::cache::StatementCache;
 use crate::statement::client_transaction::ClientTransaction;
@@ -139,6 +140,8 @@ pub(crate) struct Executor {
 #[derive(Clone, Copy)]
 struct SubStatement {
     keyword: Keyword,
+    /// Whether it is an INSERT or a REPLACE, also after WITH.
+    is_insert: bool,
     /// Only the result of the last statement is reported.
     is_last: bool,
     /// The number of parameters consumed by the preceding statements.
@@ -399,13 +402,13 @@ impl Executor {
         text: (&Statement, Scope),
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
-        let (statement, scope) = text;
+        let (_, scope) = text;
         let mut run =
             |executor: &mut Self| executor.run_tracked(connection, prepared, single, text, space);
         let result = if scope.rows.is_session() {
             run(self)
         } else {
-            self.with_request_counters(connection, (single.keyword, &statement.sql), run)
+            self.with_request_counters(connection, (single.keyword, single.is_insert), run)
         };
         let is_change = single.keyword.may_change_rows() && !self.was_read;
         let changed = is_change.then(|| self.counters.current().rows_affected);
@@ -479,6 +482,16 @@ impl Executor {
             return Err(writes_blocked());
         }
         self.admit(prepared)?;
+        if !is_read
+            && self
+                .guard
+                .flags()
+                .changed
+                .contains(Flags::CASE_SENSITIVE_LIKE)
+        {
+            self.guard.set_mode(Mode::Server);
+            stored_patterns::check_absent(connection)?;
+        }
         if single.checks_integrity {
             // FTS5 and R-Tree check against what they have cached, even if that has changed since.
             self.control.discard_schema(connection)?;

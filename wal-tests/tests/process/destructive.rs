@@ -25,6 +25,8 @@ fn destructive_endpoints_reject_mistyped_urls() {
     };
     for (path, message) in [
         ("/db/load?table=p", "\"table\"; this endpoint uses: tables"),
+        ("/db/load?database=shop", "/d/NAME"),
+        ("/db/execute?database=shop", "/d/NAME"),
         ("/db/load?Tables=p", "unknown parameter"),
         ("/db/load?tables%5B%5D=p", "unknown parameter"),
         ("/db/load??tables=p", "unknown parameter"),

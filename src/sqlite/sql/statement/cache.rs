@@ -31,6 +31,7 @@ pub(crate) struct StatementCache {
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) keyword: Keyword,
+    pub(crate) is_insert: bool,
     pub(crate) prepared: Prepared,
     /// The normalized text.
     pub(crate) shape: Option<Shape>,

@@ -105,12 +105,12 @@ impl From<ChangeCounters> for StatementResult {
 }
 
 impl Executor {
-    /// Calls `work`, which runs a statement of the text `sql` on rqlite's API. That statement sees
+    /// Calls `work`, which runs a statement on rqlite's API. That statement sees
     /// the counters of its request, and its result has only its own.
     pub(crate) fn with_request_counters(
         &mut self,
         connection: &Connection,
-        (keyword, sql): (Keyword, &str),
+        (keyword, is_insert): (Keyword, bool),
         work: impl FnOnce(&mut Self) -> Result<StatementResult, Failure>,
     ) -> Result<StatementResult, Failure> {
         let mut request = self.counters.current;
@@ -130,7 +130,7 @@ impl Executor {
             let counted = self.counters.current;
             own.rows_affected = counted.rows_affected;
             // An UPDATE or DELETE of a full-text table inserts into its shadow tables.
-            if counted.last_insert_id != NO_ROWID && is_insert(sql) {
+            if counted.last_insert_id != NO_ROWID && is_insert {
                 own.last_insert_id = counted.last_insert_id;
                 request.last_insert_id = counted.last_insert_id;
             }
@@ -202,7 +202,7 @@ impl SessionChanges {
 }
 
 /// Whether the text has an INSERT or a REPLACE.
-pub(super) fn is_insert(sql: &str) -> bool {
+pub(crate) fn is_insert(sql: &str) -> bool {
     Tokens::new(sql).any(|token| token.is_word("INTO"))
 }
 

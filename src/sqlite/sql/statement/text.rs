@@ -5,7 +5,7 @@ use std::ffi::CString;
 use rusqlite::Connection;
 
 use super::cache::Entry;
-use super::counters::ChangeCounters;
+use super::counters::{self, ChangeCounters};
 use super::{
     Executor, Scope, SubStatement, TextPosition, alter_column, alteration, many_statements,
     prepare_mode, protection, rolled_back, terminate, vacuum,
@@ -40,6 +40,13 @@ impl<'a> Text<'a> {
         let sql = &self.statement.sql;
         sql.get(self.next.offset..).unwrap_or_default()
     }
+
+    /// After the control statement ROLLBACK, with or without TO, the text reports no changes.
+    fn forget_if_rolled_back(&mut self, control: &str) {
+        if Tokens::new(control).any(|token| token.is_word("ROLLBACK")) {
+            self.written = ChangeCounters::default();
+        }
+    }
 }
 
 impl Executor {
@@ -65,6 +72,7 @@ impl Executor {
         entry.shape = self.meter.reuse(&sql, entry.shape);
         let single = SubStatement {
             keyword: entry.keyword,
+            is_insert: entry.is_insert,
             is_last: true,
             first_parameter: 0,
             is_protected: scope.is_transaction || self.has_open_transaction(),
@@ -151,6 +159,7 @@ impl Executor {
         }
         let single = SubStatement {
             keyword,
+            is_insert: keyword.may_change_rows() && counters::is_insert(own_sql),
             is_last,
             first_parameter: start.first_parameter,
             is_protected: scope.is_transaction || self.has_open_transaction(),
@@ -165,9 +174,7 @@ impl Executor {
         };
         text.count += 1;
         if keyword.is_control() {
-            if Tokens::new(own_sql).any(|token| token.is_word("ROLLBACK")) {
-                text.written = ChangeCounters::default();
-            }
+            text.forget_if_rolled_back(own_sql);
             return self.run_control(connection, keyword, scope);
         }
         text.next.first_parameter += prepared.parameter_count();
@@ -258,6 +265,7 @@ impl Executor {
         if is_reusable {
             let entry = Entry {
                 keyword: single.keyword,
+                is_insert: single.is_insert,
                 prepared,
                 shape: self.meter.running.shape.clone(),
                 value_limit: single.value_limit,

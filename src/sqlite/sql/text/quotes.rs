@@ -50,8 +50,9 @@ pub(crate) fn with_backticks(sql: &str) -> Option<String> {
     loop {
         let start = tokens.next_offset();
         if tokens.rest_of_text().starts_with('"') {
+            // The spaces separate it from a name in backticks that touches it.
             let name = tokens.name()?.replace('`', "``");
-            rewritten.extend([&sql[copied..start], "`", &name, "`"]);
+            rewritten.extend([&sql[copied..start], " `", &name, "` "]);
             copied = tokens.offset();
         } else if tokens.next().is_none() {
             return (copied > 0).then(|| rewritten + &sql[copied..]);
@@ -86,16 +87,16 @@ mod tests {
         for (sql, expected) in [
             (
                 r#"SELECT "a""b`", '"c"' -- "d""#,
-                Some(r#"SELECT `a"b```, '"c"' -- "d""#),
+                Some(r#"SELECT  `a"b``` , '"c"' -- "d""#),
             ),
             (r#"INSERT INTO "t" VALUES("a")"#, None),
             (
                 r#"INSERT INTO t VALUES("a") RETURNING "b""#,
-                Some(r#"INSERT INTO t VALUES("a") RETURNING `b`"#),
+                Some(r#"INSERT INTO t VALUES("a") RETURNING  `b` "#),
             ),
             (
                 r#"CREATE TABLE "t" AS SELECT "a""#,
-                Some(r#"CREATE TABLE "t" AS SELECT `a`"#),
+                Some(r#"CREATE TABLE "t" AS SELECT  `a` "#),
             ),
             (
                 r#"CREATE TABLE t(a REFERENCES p ON DELETE CASCADE, b DEFAULT "c")"#,

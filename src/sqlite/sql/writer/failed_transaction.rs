@@ -4,6 +4,7 @@
 //! an error. The server therefore rolls the transaction back, and runs none of its later texts.
 //! Where the transaction ends is read from the SQL, because that is never compiled.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use rusqlite::ffi;
@@ -19,17 +20,20 @@ pub(super) struct FailedTransaction<'a> {
     texts: &'a [Statement],
     /// The number of texts that `levels` reflects.
     read: usize,
-    /// The name of each open savepoint, or `None` for BEGIN, outermost first.
+    /// The lower-case name of each open savepoint, or `None` for BEGIN, outermost first.
     levels: Vec<Option<String>>,
+    /// The levels that have each name. No limit or timeout would bound a search for one.
+    named: HashMap<String, Vec<usize>>,
     has_failed: bool,
 }
 
 impl<'a> FailedTransaction<'a> {
-    pub(super) const fn new(texts: &'a [Statement]) -> Self {
+    pub(super) fn new(texts: &'a [Statement]) -> Self {
         Self {
             texts,
             read: 0,
             levels: Vec::new(),
+            named: HashMap::new(),
             has_failed: false,
         }
     }
@@ -67,18 +71,20 @@ impl<'a> FailedTransaction<'a> {
         let is_verb = |word| verb.is_some_and(|verb| verb.is_word(word));
         match tokens::keyword(sql) {
             Keyword::Begin if self.levels.is_empty() => self.levels.push(None),
-            Keyword::Commit | Keyword::Rollback if is_complete(tokens.clone()) => {
-                self.levels.clear();
+            Keyword::Commit | Keyword::Rollback if is_complete(tokens.clone()) => self.truncate(0),
+            Keyword::Savepoint if is_verb("SAVEPOINT") => {
+                let name = tokens.name().unwrap_or_default().to_ascii_lowercase();
+                let levels = self.named.entry(name.clone()).or_default();
+                levels.push(self.levels.len());
+                self.levels.push(Some(name));
             }
-            Keyword::Savepoint if is_verb("SAVEPOINT") => self.levels.push(tokens.name()),
             Keyword::Savepoint => {
                 if is_verb("ROLLBACK") {
                     tokens.find(|token| token.is_word("TO"));
                 }
                 tokens.skip_word("SAVEPOINT");
                 if let Some(level) = tokens.name().and_then(|name| self.find(&name)) {
-                    self.levels
-                        .truncate(level + usize::from(is_verb("ROLLBACK")));
+                    self.truncate(level + usize::from(is_verb("ROLLBACK")));
                 }
             }
             _ => {}
@@ -86,9 +92,14 @@ impl<'a> FailedTransaction<'a> {
     }
 
     fn find(&self, name: &str) -> Option<usize> {
-        let is_it = |level: &String| level.eq_ignore_ascii_case(name);
-        let mut levels = self.levels.iter();
-        levels.rposition(|level| level.as_ref().is_some_and(is_it))
+        self.named.get(&name.to_ascii_lowercase())?.last().copied()
+    }
+
+    /// Ends all but the outermost `count` levels.
+    fn truncate(&mut self, count: usize) {
+        for name in self.levels.drain(count..).flatten() {
+            self.named.get_mut(&name).and_then(Vec::pop);
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::results::reply::{Outcome, Reply, StatementResult};
 use crate::results::result_rows::RowFormat;
 use crate::schema::{run_with, table_names};
 use crate::schema::{schema_size, shadow_dependents};
-use crate::statement::counters::ChangeCounters;
+use crate::statement::counters::{self, ChangeCounters};
 use crate::statement::{Executor, MayAbort, Scope, no_statement, protection, terminate};
 use crate::text::quotes::{self, Quotes};
 use crate::text::tokens::{self, Keyword};
@@ -160,7 +160,8 @@ fn apply_script(
         let is_long = i32::try_from(statement.weight()).is_ok_and(|bytes| bytes > sql_bytes_max);
         let keyword = tokens::keyword(sql);
         if is_long && keyword == Keyword::Change {
-            let own = executor.with_request_counters(connection, (keyword, sql), |executor| {
+            let kind = (keyword, counters::is_insert(sql));
+            let own = executor.with_request_counters(connection, kind, |executor| {
                 apply_long_statement(executor, connection, statement)
             })?;
             written.add(keyword, &own);

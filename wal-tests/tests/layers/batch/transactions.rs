@@ -525,6 +525,10 @@ fn counters_belong_to_their_request() {
                 vec![written(4, 1), written(0, 1), written(0, 0), written(2, 1)],
             ),
             (
+                &["INSERT INTO foo VALUES (9); UPDATE f SET w = 'c'"],
+                vec![written(9, 1)],
+            ),
+            (
                 &["CREATE VIRTUAL TABLE g USING fts5(w)"],
                 vec![written(0, 0)],
             ),
@@ -551,4 +555,29 @@ fn cached_statement_does_not_turn_a_renamed_column_into_a_string() {
         assert!(result.contains("no such column"), "{sql}: {result}");
     }
     assert_eq!(fixture.committed("SELECT id FROM foo"), [1]);
+}
+
+#[test]
+fn case_sensitive_like_reaches_no_index() {
+    let write = execute(&[
+        "PRAGMA case_sensitive_like=ON",
+        "INSERT INTO t(a) VALUES ('abd')",
+    ]);
+    for (schema, is_rejected) in [
+        (
+            "CREATE TABLE t(a); CREATE INDEX i ON t(a) WHERE a LIKE 'A%'",
+            true,
+        ),
+        ("CREATE TABLE t(a, b AS (a LIKE 'A%') STORED)", true),
+        ("CREATE TABLE t(a CHECK (a LIKE 'a%'), likes)", false),
+    ] {
+        let mut fixture = Fixture::plain(schema);
+        let result = results(&fixture.run(std::slice::from_ref(&write))[0]).remove(1);
+        let has_failed = format!("{result:?}").contains("stores results of LIKE");
+        assert_eq!(has_failed, is_rejected, "{schema}: {result:?}");
+        assert_eq!(
+            fixture.committed("SELECT count(*) FROM t"),
+            [i64::from(!is_rejected)]
+        );
+    }
 }
