@@ -37,6 +37,8 @@ pub struct NodeResponse<T> {
     pub node: String,
     /// The decoded response.
     pub content: T,
+    /// The failure of an earlier attempt at this write, which may have taken effect.
+    pub(crate) unknown_outcome: Option<ClientError>,
 }
 
 /// Whether a request is sent again after its response was lost.
@@ -294,7 +296,7 @@ impl Cluster {
         query: &str,
         body: &Value,
         retry: Retry,
-    ) -> Result<(String, bool), ClientError> {
+    ) -> Result<NodeResponse<(String, bool)>, ClientError> {
         let path = format!("/v3/pipeline?{query}");
         let content = Content::Json(body.to_string().into());
         let request = Request::new(Method::POST, &path, content)?.needing_leader();
@@ -307,7 +309,7 @@ impl Cluster {
             let has_keys = response.headers().contains_key("wallaby-idempotent");
             Ok((request::read_text(response)?, has_keys))
         };
-        Ok(self.send(&request, read)?.content)
+        self.send(&request, read)
     }
 
     /// Uploads a file, with an idempotency key.
@@ -371,7 +373,13 @@ impl Cluster {
                     self.nodes.borrow_mut().rotate_left(1);
                 }
                 match attempt? {
-                    Attempt::Success(content) => return Ok(NodeResponse { node: url, content }),
+                    Attempt::Success(content) => {
+                        return Ok(NodeResponse {
+                            node: url,
+                            content,
+                            unknown_outcome,
+                        });
+                    }
                     Attempt::Rejected(status, message) => {
                         let error = ClientError::Rejected {
                             url,
@@ -425,7 +433,11 @@ fn config(read_timeout: Option<Duration>) -> ureq::config::Config {
 fn parse_json(response: NodeResponse<String>) -> Result<NodeResponse<Value>, ClientError> {
     let node = response.node;
     match serde_json::from_str(&response.content) {
-        Ok(content) => Ok(NodeResponse { node, content }),
+        Ok(content) => Ok(NodeResponse {
+            node,
+            content,
+            unknown_outcome: response.unknown_outcome,
+        }),
         Err(_) => Err(ClientError::UnexpectedResponse(node)),
     }
 }

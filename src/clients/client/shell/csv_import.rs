@@ -217,8 +217,8 @@ impl Import<'_> {
         let is_autocommit = session.state() == State::Autocommit;
         if is_autocommit {
             let reply = session.write(vec![bind(&insert(batch.len()), batch)])?;
-            // A second attempt could insert the rows twice.
-            if reply.error.is_none() || reply.is_outcome_unknown() {
+            // No row is at fault then, and a second attempt could insert the rows twice.
+            if reply.error.is_none() || reply.is_outcome_unknown() || reply.is_busy() {
                 return reply.into_results().map(drop);
             }
         }

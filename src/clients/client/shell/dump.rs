@@ -47,20 +47,25 @@ impl Load {
         };
         let has_word = |word| Tokens::new(text).any(|token| token.is_word(word));
         let is_internal = |table: &String| table.starts_with("sqlite_");
-        if let Some(table) = name_after(&["INSERT", "INTO"]) {
+        if let Some(table) = name_after(&["INSERT", "INTO"])
+            .or_else(|| name_after(&["INSERT", "OR", "IGNORE", "INTO"]))
+        {
             let is_plain = !self.has_trigger && !has_word("SELECT") && !has_word("CONFLICT");
             if is_internal(&table) || (is_plain && self.tables.contains(&table)) {
                 return Role::Continues;
             }
         } else if let Some(table) = name_after(&["CREATE", "TABLE", "IF", "NOT", "EXISTS"])
-            .or_else(|| name_after(&["CREATE", "TABLE"]))
+            .or_else(|| name_after(&["CREATE", "TABLE"]).filter(|name| name != "if"))
         {
-            return Role::CreatesTable(table);
+            // An insert into a table with ON CONFLICT REPLACE may delete a row.
+            if !(has_word("CONFLICT") && has_word("REPLACE")) {
+                return Role::CreatesTable(table);
+            }
         } else if let Some(table) = name_after(&["DROP", "TABLE", "IF", "EXISTS"]) {
             return Role::DropsTable(table);
         } else if statement::creates_trigger(text) {
             return Role::CreatesTrigger;
-        } else if statement::has_verb(text, &["ANALYZE", "CREATE"])
+        } else if statement::has_verb(text, &["ANALYZE", "CREATE", "SELECT"])
             || name_after(&["DELETE", "FROM"]).is_some_and(|table| is_internal(&table))
         {
             return Role::Continues;
@@ -100,6 +105,9 @@ mod tests {
             (r#"INSERT INTO "a""b" SELECT 1"#, Role::Ends),
             (r#"DELETE FROM "a""b""#, Role::Ends),
             ("INSERT INTO old VALUES(1)", Role::Ends),
+            ("CREATE TABLE r(a UNIQUE ON CONFLICT REPLACE)", Role::Ends),
+            ("CREATE TABLE IF NOT EXISTS main.t(a)", Role::Continues),
+            ("SELECT 1", Role::Continues),
             ("COMMIT", Role::Ends),
         ] {
             assert_eq!(load.role(text), role, "{text}");

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::value::Rows;
-use crate::cluster::{Cluster, Retry};
+use crate::cluster::{Cluster, NodeResponse, Retry};
 use crate::error::ClientError;
 
 /// A connection to the database, which any node can continue. The default is a new one.
@@ -63,8 +63,16 @@ pub(super) struct StepError {
 impl Reply {
     /// Whether the cluster cannot tell if the failed statement committed.
     pub(super) fn is_outcome_unknown(&self) -> bool {
-        let code = self.error.as_ref().and_then(|error| error.code.as_deref());
-        code == Some("OUTCOME_UNKNOWN")
+        self.code() == Some("OUTCOME_UNKNOWN")
+    }
+
+    /// Whether the failed statement found no leader, or the write lock taken.
+    pub(super) fn is_busy(&self) -> bool {
+        self.code() == Some("SQLITE_BUSY")
+    }
+
+    fn code(&self) -> Option<&str> {
+        self.error.as_ref()?.code.as_deref()
     }
 
     /// The results of all statements.
@@ -143,12 +151,13 @@ impl Stream {
         }
         let mut batch = json!({ "type": "batch", "batch": {} });
         batch["batch"]["steps"] = steps.into();
-        let (text, has_keys) = match self.send(cluster, parameters, batch, scope) {
+        let response = match self.send(cluster, parameters, batch, scope) {
             Err(ClientError::OutcomeUnknown { url, source }) if scope == Scope::Read => {
                 return Err(ClientError::Unreachable(vec![(url, source)]));
             }
             sent => sent?,
         };
+        let (text, has_keys) = response.content;
         let unexpected = || ClientError::UnexpectedResponse(cluster.node());
         let pipeline: Pipeline = serde_json::from_str(&text).map_err(|_| unexpected())?;
         self.baton = Some(pipeline.baton.ok_or_else(unexpected)?);
@@ -169,7 +178,12 @@ impl Stream {
         if reply.error.is_none() && reply.results.len() != statements.len() {
             return Err(unexpected());
         }
-        Ok(reply)
+        // A repeat that could not run says nothing about the attempt whose response was lost.
+        let may_have_written = matches!(scope, Scope::Write | Scope::Atomic);
+        match response.unknown_outcome {
+            Some(error) if may_have_written && reply.is_busy() => Err(error),
+            _ => Ok(reply),
+        }
     }
 
     /// Closes the stream, which rolls back its transaction.
@@ -185,7 +199,7 @@ impl Stream {
         parameters: &str,
         batch: Value,
         scope: Scope,
-    ) -> Result<(String, bool), ClientError> {
+    ) -> Result<NodeResponse<(String, bool)>, ClientError> {
         let mut body = json!({ "baton": self.baton });
         body["requests"] = vec![batch, json!({ "type": "get_autocommit" })].into();
         let retry = match scope {

@@ -27,6 +27,19 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
     read.map_err(ClientError::file(path))
 }
 
+/// Whether `first_line` is a whole script with CR line ends. Without a final CR or a comment or a
+/// dot command, a CR is harmless, and may be part of a string.
+fn has_only_cr_line_ends(first_line: &str) -> bool {
+    let is_swallowed = |line: &str| line.contains("--") || line.trim_start().starts_with('.');
+    match first_line.strip_suffix('\r') {
+        Some(text) => text.contains('\r'),
+        None => {
+            let is_whole = !first_line.ends_with('\n');
+            is_whole && first_line.contains('\r') && first_line.split('\r').any(is_swallowed)
+        }
+    }
+}
+
 /// Runs the script in `input`, including a final statement without a semicolon.
 ///
 /// # Errors
@@ -40,11 +53,7 @@ pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
         line.clear();
         let read = input.read_line(&mut line);
         // Such a file is one line, which its first comment or dot command would swallow.
-        if number == 1
-            && line
-                .strip_suffix('\r')
-                .is_some_and(|text| text.contains('\r'))
-        {
+        if number == 1 && has_only_cr_line_ends(&line) {
             return Err(io::Error::new(
                 ErrorKind::InvalidData,
                 ShellError::CrLineEnds,

@@ -260,7 +260,15 @@ async fn prepare(
         let (plan, stream) = plan(pipeline, key.as_ref(), options.first_state, bytes_max)?;
         Ok::<_, ProtocolError>((plan, stream, key, lease))
     });
-    let (plan, stream, key, mut lease) = planned.await.map_err(|error| error.response())?;
+    let (plan, stream, mut key, mut lease) = planned.await.map_err(|error| error.response())?;
+    // Creating the secret afterwards would wait for the write lock that this stream holds.
+    if key.is_none() && !closes_stream && plan.steps.iter().any(Step::begins_transaction) {
+        let secret = server.database.session_secret(options.timeout).await;
+        let secret = secret.map_err(|cause| {
+            error::step_response(&StepError::new(ErrorCode::BUSY, not_run(&cause)))
+        })?;
+        key = Some(baton_key(server, client, &secret));
+    }
     if plan.expanded_bytes > body::FREE_BYTES {
         // The budget may be as small as one body.
         let bytes = (body_bytes + plan.expanded_bytes).min(bytes_max);
@@ -410,14 +418,9 @@ fn unavailable(
     if let Some(trace) = &context.traced {
         trace.failed(error::code_name(code));
     }
-    let reason = match cause {
-        // The write in doubt is the node's own, which creates the key, and not the client's.
-        RequestError::Unknown(reason) => reason.clone(),
-        other => other.to_string(),
-    };
     let message = match code {
         ErrorCode::OutcomeUnknown => cause.in_doubt().message(),
-        _ => format!("this node could not run the request: {reason}"),
+        _ => not_run(cause),
     };
     let cause = StepError::new(code, message);
     let continuation = Continuation {
@@ -436,6 +439,16 @@ fn unavailable(
     };
     // Without rows, the whole output is text.
     respond::json(StatusCode::OK, output.text)
+}
+
+/// The message for a request that did not run, because the key for batons is unavailable.
+fn not_run(cause: &RequestError) -> String {
+    let reason = match cause {
+        // The write in doubt is the node's own, which creates the key, and not the client's.
+        RequestError::Unknown(reason) => reason.clone(),
+        other => other.to_string(),
+    };
+    format!("this node could not run the request: {reason}")
 }
 
 /// Bounds the response of [`unavailable`], which repeats its error for every request.

@@ -17,6 +17,8 @@ pub(crate) enum UrlError {
     Unknown(String, &'static str),
     #[error("`database` selects no database here; put /d/NAME before the path")]
     Database,
+    #[error("this endpoint does not support `transaction`; send BEGIN and COMMIT")]
+    Transaction,
     #[error("unexpected text after {0}; parameters follow a single `?`")]
     PathSuffix(&'static str),
     #[error("the value of {0:?} contains another parameter; separate parameters with `&`")]
@@ -59,6 +61,9 @@ pub(crate) fn validate(
         }
         Endpoint::Statements(RequestKind::Unified) => {
             return validate_write(route, path, parameters, REQUEST_PARAMETERS);
+        }
+        Endpoint::Hrana(_) if parameters.text("transaction").is_some() => {
+            return Err(UrlError::Transaction);
         }
         Endpoint::Hrana(_) => {
             return validate_write(route, path, parameters, "timeout, level, strict_quotes");

@@ -140,6 +140,12 @@ impl Step {
         self.statement.parameters.is_empty() && tokens.all(|token| token == Token::Symbol(b';'))
     }
 
+    /// Whether the step begins a transaction if none is open.
+    #[must_use]
+    pub fn begins_transaction(&self) -> bool {
+        self.begin_mode().is_some()
+    }
+
     /// The mode of the transaction that the step begins if none is open.
     pub(crate) fn begin_mode(&self) -> Option<BeginMode> {
         match self.keyword() {

@@ -170,8 +170,10 @@ fn values_are_unchanged() {
         let script = "\u{feff}.mode list\r\nSELECT hex('a\r\nb\r');\r\n";
         assert_eq!(succeed(&cluster, input, script), "610D0A620D\n");
     }
-    let swallowed = shell(&cluster, Input::Pipe, &[], "-- first\rSELECT 1;\r");
-    assert_contains(&error(&swallowed), "CR alone");
+    for script in ["-- first\rSELECT 1;\r", "-- first\rSELECT 1;"] {
+        let swallowed = shell(&cluster, Input::Pipe, &[], script);
+        assert_contains(&error(&swallowed), "CR alone");
+    }
     let values = "CREATE TABLE v(a); INSERT INTO v VALUES(0.1 + 0.2), (9007199254740993), (5.0),
         (1e999), ('x''41'''), ('a' || char(0, 13, 10) || 'b'), (x'00ff'), (NULL), ('');";
     let succeed = |script: &str| succeed(&cluster, Input::Pipe, script);
@@ -222,6 +224,13 @@ fn only_a_read_that_asks_for_it_works_without_a_quorum() {
     assert_eq!(local.stdout, b"a|0\n", "{local:?}");
     let current = shell(&cluster, Input::Pipe, &["--timeout=200ms"], script);
     assert!(!current.status.success() && current.stdout.is_empty());
+}
+
+#[test]
+fn first_statement_on_a_new_database_may_take_the_write_lock() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let script = "BEGIN IMMEDIATE; CREATE TABLE t AS SELECT 7; COMMIT; SELECT * FROM t;";
+    assert_eq!(succeed(&cluster, Input::Pipe, script), "7\n");
 }
 
 #[test]

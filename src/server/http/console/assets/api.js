@@ -118,10 +118,9 @@ export async function run(endpoint, statements, parameters, signal, headers) {
   return response.results;
 }
 
-// Returns the rows of a query. A column in double quotes may have been dropped meanwhile, and must
-// not become a string. A query without such quotes can still use an old view that has them.
+// Returns the rows of a query.
 export async function read(query, parameters, signal = AbortSignal.timeout(TIMEOUT_MS)) {
-  const defaults = { level: "linearizable", strict_quotes: query.includes('"') };
+  const defaults = { level: "linearizable" };
   const [result] = await run("db/query", [query], { ...defaults, ...parameters }, signal);
   if (result.error) throw new Error(result.error);
   return result.values ?? [];
