@@ -80,6 +80,8 @@ pub(crate) struct Scope {
     pub(crate) quotes: Quotes,
     /// Whether a VACUUM outside a transaction of the client stops the text: see [`TextPosition`].
     pub(crate) stops_at_vacuum: bool,
+    /// What the text has changed before it stopped there, if this is its rest.
+    pub(crate) written_before: Option<ChangeCounters>,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,
     /// How rows are returned. The text of a session must be exactly one statement.
@@ -93,6 +95,8 @@ pub(crate) struct TextPosition {
     pub(crate) offset: usize,
     /// The number of parameters consumed by the preceding statements.
     pub(crate) first_parameter: usize,
+    /// What they have changed.
+    pub(crate) written: ChangeCounters,
 }
 
 /// Executes client SQL on one connection. Must be dropped before the connection.

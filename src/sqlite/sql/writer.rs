@@ -752,6 +752,7 @@ fn scope_of(request: &RqliteProgram) -> Scope {
         has_only_assignments: request.has_only_assignments(),
         quotes: request.quotes,
         stops_at_vacuum: false,
+        written_before: None,
         statements_max: usize::MAX,
         rows: RowFormat::of(request),
     }

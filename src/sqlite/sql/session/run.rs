@@ -378,6 +378,7 @@ impl<'a> Run<'a> {
             is_transaction: false,
             has_only_assignments: false,
             stops_at_vacuum: false,
+            written_before: None,
             quotes: if self.segment.state.flags.contains(Flags::STRICT_QUOTES) {
                 Quotes::Strict
             } else {

@@ -29,8 +29,6 @@ struct Text<'a> {
     next: TextPosition,
     /// The number of statements that have run.
     count: usize,
-    /// What they have changed.
-    written: ChangeCounters,
     /// The result of the last statement, if it has rows.
     rows: Option<StatementResult>,
 }
@@ -44,7 +42,7 @@ impl<'a> Text<'a> {
     /// After the control statement ROLLBACK, with or without TO, the text reports no changes.
     fn forget_if_rolled_back(&mut self, control: &str) {
         if Tokens::new(control).any(|token| token.is_word("ROLLBACK")) {
-            self.written = ChangeCounters::default();
+            self.next.written = ChangeCounters::default();
         }
     }
 }
@@ -61,7 +59,8 @@ impl Executor {
         if scope.statements_max > 0 {
             self.update_protection(connection)?;
         }
-        let cached = (scope.statements_max > 0 && self.may_use_cache())
+        let is_whole = scope.statements_max > 0 && scope.written_before.is_none();
+        let cached = (is_whole && self.may_use_cache())
             .then(|| self.cache.take(&statement.sql))
             .flatten()
             .filter(|(sql, entry)| entry.quotes == scope.quotes || !sql.contains('"'));
@@ -107,9 +106,9 @@ impl Executor {
             next: TextPosition {
                 offset: 0,
                 first_parameter: 0,
+                written: scope.written_before.unwrap_or_default(),
             },
             count: 0,
-            written: ChangeCounters::default(),
             rows: None,
         };
         while text.next.offset < statement.sql.len() && text.count < scope.statements_max {
@@ -122,7 +121,7 @@ impl Executor {
                 executor.run_next(connection, &mut text, keyword, space)
             })?;
         }
-        Ok(text.rows.unwrap_or(text.written.into()))
+        Ok(text.rows.unwrap_or(text.next.written.into()))
     }
 
     fn run_next(
@@ -186,7 +185,7 @@ impl Executor {
             space,
         )? {
             rows @ StatementResult::Rows(_) => text.rows = Some(rows),
-            written if !self.was_read => text.written.add(keyword, &written),
+            written if !self.was_read => text.next.written.add(keyword, &written),
             _ => {}
         }
         if self.is_aborted(connection) {

@@ -98,7 +98,7 @@ impl Executor {
         failure: Failure,
     ) -> Failure {
         if self.is_aborted(connection) {
-            self.undone = Some(self.counters.current());
+            self.undone.get_or_insert(self.counters.current());
         }
         // The caller of a load rolls back, which unlike a savepoint needs no memory.
         let stays_open = scope.rows.is_session() || matches!(self.may_abort, MayAbort::Always);

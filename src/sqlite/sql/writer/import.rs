@@ -53,6 +53,7 @@ const SCOPE: Scope = Scope {
     has_only_assignments: false,
     quotes: Quotes::Checked,
     stops_at_vacuum: false,
+    written_before: None,
     statements_max: usize::MAX,
     rows: RowFormat::Rqlite {
         qualify_columns: false,

@@ -8,6 +8,7 @@ use super::{reject_request, run_texts, scope_of, temporary_loss};
 use crate::failure::{Failure, check_space};
 use crate::program::RqliteProgram;
 use crate::results::reply::{Reply, StatementResult};
+use crate::statement::counters::ChangeCounters;
 use crate::statement::settings::RequestPragmas;
 use crate::statement::{Executor, TextPosition};
 
@@ -29,6 +30,8 @@ pub(super) struct Parts {
     /// Where the last run of that part has stopped, in its first text without an outcome, and its
     /// pragmas there.
     pub(super) stop: Option<(TextPosition, RequestPragmas)>,
+    /// What the first text of the current part has changed in earlier parts.
+    pub(super) written: Option<ChangeCounters>,
 }
 
 impl RequestRun<'_> {
@@ -90,6 +93,9 @@ impl RequestRun<'_> {
             }
             let skipped = skips.statements.get(&(number, index));
             let mut scope = request_scope;
+            if let Some(parts) = self.parts.as_ref().filter(|_| index == 0) {
+                scope.written_before = parts.written;
+            }
             if let Some(skipped) = skipped {
                 scope.statements_max = skipped.statements_kept;
             }

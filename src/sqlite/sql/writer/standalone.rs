@@ -218,6 +218,7 @@ impl Writer {
             return end;
         };
         parts.pragmas = Some(pragmas);
+        parts.written = Some(position.written);
         rest.statements.drain(..reply.outcomes.len());
         if let Some(text) = rest
             .statements
@@ -245,6 +246,8 @@ impl Writer {
         let mut scope = scope_of(rest);
         // VACUUM repeats the definitions in the schema, which may have such strings.
         scope.quotes = Quotes::Lenient;
+        let parts = self.parts.get_or_insert_default();
+        scope.written_before = parts.written;
         let text = &mut rest.statements[0];
         let later_bytes = tokens::statements(&text.sql).nth(1).map_or(0, str::len);
         let vacuum = Statement {
@@ -262,6 +265,7 @@ impl Writer {
         };
         if failure.is_some() || later_bytes == 0 {
             rest.statements.remove(0);
+            parts.written = None;
             reply.outcomes.push(outcome);
         }
         let sql_commit = match failure.map(|failure| failure.code) {
