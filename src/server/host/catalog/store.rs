@@ -22,7 +22,7 @@ pub(crate) struct CatalogStore {
     default: Database,
     /// The endpoint knows the ID of the current cluster.
     endpoint: Endpoint,
-    replica: watch::Sender<Option<Database>>,
+    replica: watch::Sender<Option<(GroupKey, Database)>>,
     /// How far the copy has been read. The lock is held while the copy is brought up to date.
     read: tokio::sync::Mutex<ReadPosition>,
     /// When a refresh of a copy without a leader has last failed.
@@ -76,13 +76,13 @@ impl CatalogStore {
         }
     }
 
-    pub(crate) fn attach(&self, replica: Option<Database>) {
+    pub(crate) fn attach(&self, replica: Option<(GroupKey, Database)>) {
         self.replica.send_replace(replica);
     }
 
     /// This node's replica of the catalog, if it is open.
     pub(crate) fn attached(&self) -> Option<Database> {
-        self.replica.borrow().clone()
+        self.replica.borrow().as_ref().map(|it| it.1.clone())
     }
 
     pub(crate) fn is_leader(&self) -> bool {
@@ -91,7 +91,9 @@ impl CatalogStore {
 
     pub(crate) async fn replica(&self) -> Result<Database> {
         let mut replica = self.replica.subscribe();
-        drop(timeout(TIMEOUT, replica.wait_for(Option::is_some)).await);
+        // After a recovery, the closed replica of the previous group stays attached for a moment.
+        let current = replica.wait_for(|it| it.as_ref().is_some_and(|it| Some(it.0) == self.key()));
+        drop(timeout(TIMEOUT, current).await);
         self.attached()
             .ok_or_else(|| unavailable(&"this node has no copy of it yet"))
     }

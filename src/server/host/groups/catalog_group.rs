@@ -306,7 +306,7 @@ pub(crate) async fn follow(
                 Some(key) => {
                     // If there is no intact replica, the catalog's leader prepares one.
                     if let Ok(guard) = table.open(key, IfBroken::Fail).await {
-                        read_changes(&catalog, &guard).await;
+                        read_changes(&catalog, key, &guard).await;
                     }
                 }
                 // The error needs no logging, because the health check reports it.
@@ -344,8 +344,8 @@ pub(crate) async fn save_location(default: Database) {
 }
 
 /// Applies each change of the catalog's replica to the copy in memory, until the replica closes.
-async fn read_changes(catalog: &CatalogStore, replica: &DatabaseGuard) {
-    catalog.attach(Some(replica.replica().database().clone()));
+async fn read_changes(catalog: &CatalogStore, key: GroupKey, replica: &DatabaseGuard) {
+    catalog.attach(Some((key, replica.replica().database().clone())));
     let is_open = || !replica.replica().is_closing();
     // A new replica replays states that are long gone, so the copy waits until the replica has
     // caught up. A voter is at most a little behind, and is read even without a leader.
