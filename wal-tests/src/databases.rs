@@ -198,13 +198,14 @@ pub fn wide_views(columns: usize, views: usize) -> Vec<String> {
     statements
 }
 
-/// A query that SQLite cannot interrupt, because it has no loop. Each of its at most 900 `calls`
-/// takes about a tenth of a second.
+/// A query that cannot be interrupted, because it has no loop and allocates no memory. Each of its
+/// at most 900 `terms` takes about a tenth of a second.
 #[must_use]
-pub fn runaway_query(calls: usize) -> String {
+pub fn runaway_query(terms: usize) -> String {
+    let term = format!("({} = 0)", ["length(v)"; 20].join(" + "));
     format!(
-        "WITH runaway(v, p) AS MATERIALIZED \
-         (SELECT printf('%.*c', 30000, 'a'), printf('%%%.*cb', 1000, 'a')) SELECT {} FROM runaway",
-        vec!["(v LIKE p)"; calls].join(" + ")
+        "WITH runaway(v) AS MATERIALIZED (SELECT printf('%.*c', 4000000, 'a')) \
+         SELECT {} FROM runaway",
+        vec![term; terms].join(" + ")
     )
 }

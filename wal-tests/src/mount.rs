@@ -350,8 +350,14 @@ impl Mount {
     fn wait_pages(&self, are_expected: impl Fn(&[u8]) -> bool) {
         wait("the mount to have the cluster's pages", || {
             let mut connection = self.connect();
-            let pages = connection.serialize(rusqlite::MAIN_DB);
-            pages.is_ok_and(|pages| are_expected(&pages))
+            // If a page cannot be read, SQLite sets no error code, and rusqlite panics.
+            let read = || {
+                connection
+                    .serialize(rusqlite::MAIN_DB)
+                    .map(|it| it.to_vec())
+            };
+            let pages = std::panic::catch_unwind(std::panic::AssertUnwindSafe(read));
+            matches!(pages, Ok(Ok(pages)) if are_expected(&pages))
         });
         assert!(!self.log_text().contains("panicked"), "the mount panicked");
     }

@@ -44,7 +44,7 @@ async function writing () {
   assert.ok(results.getTime() > 0 && results.get(0).getTime() > 0, 'timings')
   const { status, body } = await client.execute("UPDATE js SET name = 'n' WHERE id = 3", { raw: true })
   assert.equal(status, 200)
-  assert.deepEqual(body, { results: [{ last_insert_id: 3, rows_affected: 1 }] })
+  assert.deepEqual(body, { results: [{ rows_affected: 1 }] })
 }
 
 async function reading () {

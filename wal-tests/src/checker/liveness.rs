@@ -118,7 +118,10 @@ pub fn commit_limit(delays: &[Duration], killed: Option<usize>) -> Duration {
         running.remove(killed);
     }
     running.sort();
-    LIMIT + running[delays.len() / 2] * 20
+    // A leader stays unless a majority is twice as fast, and every commit waits for its disk.
+    let majority = running[delays.len() / 2];
+    let leader = running.into_iter().rfind(|delay| *delay <= majority * 2);
+    LIMIT + leader.unwrap_or(majority) * 20
 }
 
 const LIMIT: Duration = Duration::from_secs(15);

@@ -125,11 +125,11 @@ fn forwarded_response_names_leader_raft_address() {
     );
     let read = "[\"SELECT 1\"]";
     assert_eq!(
-        served_by(follower, "POST /db/query?level=AUTO", read),
+        served_by(follower, "POST /db/query?level=WEAK", read),
         forwarded
     );
     assert_eq!(
-        served_by(follower, "POST /db/request?level=auto", read),
+        served_by(follower, "POST /db/request?level=weak", read),
         forwarded
     );
     let here = (200, Some(follower.to_owned()));

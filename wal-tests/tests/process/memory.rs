@@ -225,7 +225,8 @@ fn result_that_a_follower_cannot_store_is_never_run_again() {
     let rows = series(100, "printf('%.100000c', 'x')");
     let send = |sql: &str| {
         let body = json!([sql]).to_string();
-        let response = client().post(follower, "/db/request", "application/json", body.as_bytes());
+        let path = "/db/request?level=weak";
+        let response = client().post(follower, path, "application/json", body.as_bytes());
         response.map(|it| (it.status, it.body)).unwrap()
     };
     let (status, body) = send(&rows);

@@ -125,7 +125,7 @@ fn like_pragma_of_one_client_changes_nothing_for_others() {
     let leader = cluster.wait_leader();
     let address = &cluster.address(leader).to_owned();
     let schema = "CREATE TABLE t(name TEXT, n); CREATE INDEX exact ON t(name); \
-        CREATE INDEX folded ON t(name COLLATE NOCASE); CREATE TABLE u(a, b AS (a LIKE 'x')); \
+        CREATE INDEX folded ON t(name COLLATE NOCASE); CREATE TABLE u(a CHECK (a LIKE 'x')); \
         INSERT INTO t VALUES ('xa', 0), ('Xb', 0)";
     execute(address, "default", schema);
     let update = "UPDATE t SET n = n + 1 WHERE name LIKE 'x%'";
@@ -150,7 +150,7 @@ fn like_pragma_of_one_client_changes_nothing_for_others() {
             other.execute(address, "COMMIT").unwrap();
         }
     }
-    // The node has replaced its connection, and must still keep other writers out.
+    // The node must still keep other writers out.
     let outsider = Connection::open(cluster.data_dir(leader).join("db.sqlite")).unwrap();
     outsider.busy_timeout(Duration::ZERO).unwrap();
     let error = outsider.execute_batch("DELETE FROM t").unwrap_err();

@@ -90,8 +90,8 @@ fn qualify_columns_works_on_every_node() {
         check(
             &cluster,
             &associative,
-            join,
-            r#"{"types":{"foo.name":"text"},"rows":[{"foo.name":"declan"}]}"#,
+            &join.replace("a.name", "a.id"),
+            r#"{"types":{"foo.id":"integer","foo.name":"text"},"rows":[{"foo.id":1,"foo.name":"declan"}]}"#,
         );
     }
     let with_write = json!([

@@ -42,13 +42,25 @@ impl Audited {
         audited
     }
 
-    /// Runs the statements of a request or a session, and rolls back a transaction left open.
+    /// Runs the statements of a session, and rolls back a transaction left open.
     pub(super) fn run(&mut self, texts: &[String]) {
+        self.run_all(texts, false);
+    }
+
+    /// Runs a request of rqlite's API, in which a transaction lasts until the last statement.
+    pub(super) fn run_request(&mut self, texts: &[String]) {
+        self.run_all(texts, true);
+    }
+
+    fn run_all(&mut self, texts: &[String], error_ends_transaction: bool) {
         for sql in texts {
             let was_autocommit = self.connection.is_autocommit();
             let has_failed = !self.execute(sql);
             let has_changed = self.collect();
             self.partial_failures += usize::from(was_autocommit && has_failed && has_changed);
+            if has_failed && !was_autocommit && error_ends_transaction {
+                break;
+            }
         }
         self.execute("ROLLBACK");
     }

@@ -197,7 +197,7 @@ impl<'a> Run<'a> {
                     Program::Rqlite(write) if write.transaction => {
                         self.oracle.run_atomically(texts);
                     }
-                    Program::Rqlite(_) => self.oracle.run(texts),
+                    Program::Rqlite(_) => self.oracle.run_request(texts),
                 }
             }
             self.compare(&commits);

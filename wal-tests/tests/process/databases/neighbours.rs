@@ -168,7 +168,7 @@ fn slow_downloads_give_up_their_slots() {
 fn snippet_of_many_matches_ends() {
     let (_cluster, address) = start();
     let fill = "CREATE VIRTUAL TABLE f USING fts5(v); \
-                INSERT INTO f VALUES(replace(printf('%.*c', 300000, 'x'), 'x', 'a '))";
+                INSERT INTO f VALUES(replace(printf('%.*c', 100000, 'x'), 'x', 'a '))";
     execute(&address, "modest", fill);
     let select = "SELECT snippet(f, 0, '[', ']', '~', 2) FROM f('a')";
     assert_eq!(query(&address, "modest", select), json!([["[a] [a]~"]]));

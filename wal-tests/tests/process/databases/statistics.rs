@@ -83,6 +83,7 @@ fn every_path_counts_once_and_without_values() {
         "-libsql-double-quoted-strings",
         "-raft-election-timeout=20s",
         "-transaction-idle-timeout=10m",
+        "-double-quoted-strings",
     ];
     let cluster = ProcessCluster::start(2, &Formation::Join, &flags);
     use_every_path(&cluster);

@@ -248,8 +248,8 @@ fn statement(
     placeholders: &Placeholders,
 ) -> Input {
     let path = match endpoint {
-        Endpoint::Execute => "/db/execute?_".to_owned(),
-        Endpoint::Request => "/db/request?_".to_owned(),
+        Endpoint::Execute => "/db/execute?".to_owned(),
+        Endpoint::Request => "/db/request?".to_owned(),
         Endpoint::Query(level) => format!("/db/query?level={level}"),
         Endpoint::Get => format!("/db/query?level=none&q={}", escape(sql)),
     };

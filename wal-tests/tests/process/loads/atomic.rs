@@ -144,7 +144,6 @@ fn foreign_keys_are_checked_at_the_end() {
     );
     // The second INSERT comes from the statement cache.
     for sql in [
-        "DROP TABLE p",
         "UPDATE p SET id = id + 2",
         "INSERT INTO t VALUES(1)",
         "INSERT INTO t VALUES(1)",
@@ -160,6 +159,8 @@ fn foreign_keys_are_checked_at_the_end() {
     node.load("", "INSERT INTO c VALUES(2)").unwrap();
     node.load("", "INSERT INTO c VALUES(9)").unwrap_err();
     assert_eq!(node.rows("SELECT p FROM c"), json!([[1], [2], [8], [2]]));
+    // As everywhere, child rows do not block the drop of their parent table.
+    assert_contains(&node.load("", "DROP TABLE p").unwrap(), "4 rows in table c");
 }
 
 #[test]

@@ -58,7 +58,8 @@ fn reads_are_rejected_until_the_restore_completes() {
             });
         }
     }
-    std::fs::write(&fixed, format!("{FAMILY} INSERT INTO c VALUES(3);")).unwrap();
+    let dump = format!("PRAGMA foreign_keys=OFF; {FAMILY} INSERT INTO c VALUES(3);");
+    std::fs::write(&fixed, dump).unwrap();
     std::fs::rename(fixed, file).unwrap();
     for address in cluster.addresses().iter().rev() {
         for level in LEVELS {

@@ -48,6 +48,11 @@ fn named_databases_and_interrupted_joins_of_0_6_0_continue() {
     continue_cluster("0.6.0-cluster");
 }
 
+#[test]
+fn data_directories_of_format_6_open() {
+    open_data_directories("format-6");
+}
+
 fn continue_cluster(name: &str) {
     let example = unpack(name);
     let archive = Archive::new();
@@ -168,7 +173,7 @@ fn recovered_older_database_keeps_foreign_keys_off() {
     let mut cluster = archive.prepare(1, &[]);
     cluster.start_node(0);
     assert_waiting(&mut cluster);
-    init(&cluster, &["-recover", &archive.url]).unwrap();
+    init(&cluster, &["-recover", &archive.url, "-yes"]).unwrap();
     databases::wait_settled(&mut cluster);
     databases::create(cluster.address(0), "new");
     for (name, is_on) in [("default", 0), ("asleep", 0), ("new", 1)] {

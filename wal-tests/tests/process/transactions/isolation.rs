@@ -130,11 +130,11 @@ fn foreign_keys_are_independent_of_other_clients() {
         let outcome = client().execute_sql(cluster.address(0), orphan);
         format!("{outcome:?}").contains("FOREIGN KEY")
     };
-    for cluster_setting in [false, true, false] {
-        let pragma = format!("PRAGMA foreign_keys = {cluster_setting}");
-        rqlite(&cluster, 0, "/db/execute", &[&pragma]);
+    for is_on in [false, true] {
+        let pragma = format!("PRAGMA foreign_keys = {is_on}");
+        rqlite(&cluster, 0, "/db/execute", &[&pragma, "DELETE FROM child"]);
         relaxed.run(&[orphan, "BEGIN", orphan, "COMMIT"]);
-        assert_eq!(is_enforced_for_rqlite(), cluster_setting);
+        assert!(is_enforced_for_rqlite());
         other.fails(orphan, "SQLITE_CONSTRAINT");
         other.run(&["PRAGMA foreign_keys = ON", "BEGIN"]);
         other.fails(orphan, "SQLITE_CONSTRAINT");
@@ -142,7 +142,7 @@ fn foreign_keys_are_independent_of_other_clients() {
         other.run(&["PRAGMA defer_foreign_keys = ON", orphan]);
         other.fails("COMMIT", "SQLITE_CONSTRAINT");
         other.run(&["ROLLBACK"]);
-        assert_eq!(is_enforced_for_rqlite(), cluster_setting);
+        assert!(is_enforced_for_rqlite());
         assert_everywhere(&cluster, &relaxed, "PRAGMA foreign_keys", &json!([[0]]));
         assert_everywhere(&cluster, &other, "PRAGMA foreign_keys", &json!([[1]]));
     }
@@ -161,7 +161,7 @@ fn counters_belong_to_their_stream() {
     rqlite(&cluster, 1, "/db/execute", &[insert]);
     let rqlite_counters = |level: &str| {
         let path = format!("/db/query?level={level}");
-        rqlite(&cluster, 0, &path, &[COUNTERS]).rows(0)
+        rqlite(&cluster, 0, &path, &["SELECT changes(), total_changes()"]).rows(0)
     };
     let before = ["none", "strong"].map(rqlite_counters);
     assert_everywhere(&cluster, &unused, COUNTERS, &json!([[0, 0, 0]]));

@@ -151,7 +151,7 @@ fn rebuild_keeps_children_and_commit_checks_deferred_keys() {
 /// drizzle-kit selects a renamed column from the old table by its new name.
 #[test]
 fn unknown_column_in_double_quotes_is_no_string() {
-    let cluster = start(2, &[]);
+    let cluster = start(2, &["-double-quoted-strings"]);
     let old = [
         r#"CREATE TABLE t(body CHECK(body != "spam"))"#,
         r#"INSERT INTO t VALUES("kept")"#,
