@@ -185,7 +185,8 @@ fn peer_message(name: &str) -> Vec<u8> {
         "join request" => [vec![7], member(), vec![1, 0]].concat(),
         "join response" => [vec![0, 1, 1], string("a:1")].concat(),
         "adopt request" => vec![5, 0],
-        "forward request" | "load request" => forwarded_request(),
+        "forward request" => forwarded_request(),
+        "load request" => [forwarded_request(), vec![0]].concat(),
         "forward response" => [vec![0], forwarded_reply()].concat(),
         "load response" => forwarded_reply(),
         "forwardstream response" => [

@@ -54,7 +54,9 @@ pub fn responses(data: &[u8]) -> Verdict {
         let StatementResult::Rows(rows) = &outcome.result else {
             continue;
         };
-        let field = if envelope.format.associative {
+        // Equal names do not fit into an object. Only an older leader returns them.
+        let names: std::collections::BTreeSet<_> = rows.columns.iter().collect();
+        let field = if envelope.format.associative && names.len() == rows.columns.len() {
             "rows"
         } else {
             "values"

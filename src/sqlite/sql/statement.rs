@@ -494,7 +494,7 @@ impl Executor {
                 .contains(Flags::CASE_SENSITIVE_LIKE)
         {
             self.guard.set_mode(Mode::Server);
-            stored_patterns::check_absent(connection)?;
+            stored_patterns::check_absent(connection, &prepared.sql())?;
         }
         if single.checks_integrity {
             // FTS5 and R-Tree check against what they have cached, even if that has changed since.

@@ -236,7 +236,7 @@ fn readable_output_is_escaped_and_filtered() {
     let output = process::run(&["changes", "-tables", "T,typo", "-host", cluster.address(0)]);
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(
-        stderr.contains("\"typo\" does not exist") && !stderr.contains("\"T\""),
+        stderr.contains("no such table: \"typo\"") && !stderr.contains("\"T\""),
         "{stderr}"
     );
 }

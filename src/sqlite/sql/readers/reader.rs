@@ -31,6 +31,8 @@ pub(crate) struct Reader {
     executor: Executor,
     /// Reads the schema cookie, and keeps its snapshot until it is reset.
     schema_version: Prepared,
+    /// The version that was last pinned. SQLite holds no older schema.
+    pinned_version: Option<i64>,
     connection: Connection,
     /// The result of [`Self::heap_bytes`] when the schema was last measured.
     measured_at_bytes: Option<u64>,
@@ -73,6 +75,7 @@ impl Reader {
             connection,
             measured_at_bytes: None,
             schema_version,
+            pinned_version: None,
         })
     }
 
@@ -162,7 +165,23 @@ impl Reader {
         version.filter(|_| is_accepted)
     }
 
+    /// Holds a snapshot until `schema_version` is reset, and returns the version of its schema.
     fn pin_schema(&mut self) -> Option<i64> {
+        let version = self.read_schema_version()?;
+        if self.pinned_version == Some(version) {
+            return Some(version);
+        }
+        // SQLite cannot discard a stale schema while a statement is active.
+        self.schema_version.reset();
+        self.executor
+            .control
+            .discard_schema(&self.connection)
+            .ok()?;
+        self.pinned_version = Some(version);
+        self.read_schema_version().filter(|now| *now == version)
+    }
+
+    fn read_schema_version(&mut self) -> Option<i64> {
         self.executor.guard.set_mode(Mode::Server);
         self.schema_version.step().ok()?;
         match self.schema_version.value_ref(0) {

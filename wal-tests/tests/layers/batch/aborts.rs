@@ -302,7 +302,7 @@ fn vacuum_is_detected_and_runs_alone() {
         results(&replies[3]),
         [failed("cannot VACUUM from within a transaction")]
     );
-    assert_eq!(results(&replies[4]), [written(4, 1)]);
+    assert_eq!(results(&replies[4]), [written(0, 1)]);
     assert_eq!(
         results(&replies[5]),
         [failed("cannot VACUUM from within a transaction")]

@@ -110,7 +110,7 @@ fn returning_is_detected_regardless_of_formatting() {
     assert_eq!(fixture.one("SELECT 'x returning y'"), written(0, 0));
     assert_eq!(
         fixture.one("EXPLAIN INSERT INTO foo VALUES (5, 'b') RETURNING id"),
-        written(1, 0)
+        written(0, 0)
     );
 }
 

@@ -68,7 +68,7 @@ fn mixed_outcomes() -> Value {
         "CREATE TABLE t(again); ",
         "EXPLAIN DROP TABLE t",
         "BEGIN; DROP TABLE t; ROLLBACK",
-        "BEGIN; DROP TABLE copy; INSERT OR ROLLBACK INTO t VALUES(1)",
+        "BEGIN; DROP TABLE copy; INSERT OR ROLLBACK INTO t VALUES(1); COMMIT",
         "SAVEPOINT a; DROP TABLE t; ROLLBACK TO a; CREATE INDEX i ON t(v); RELEASE a",
         "BEGIN; DROP TABLE t",
     ])
