@@ -188,6 +188,10 @@ impl Executor {
             written if !self.was_read => text.next.written.add(keyword, &written),
             _ => {}
         }
+        // A result cannot tell the rowid 0 from no insert, but the request's counter can.
+        if self.counters.current().last_insert_id == 0 {
+            text.next.written.last_insert_id = 0;
+        }
         if self.is_aborted(connection) {
             return Err(rolled_back());
         }
