@@ -199,12 +199,12 @@ pub fn wide_views(columns: usize, views: usize) -> Vec<String> {
 }
 
 /// A query that cannot be interrupted, because it has no loop and allocates no memory. Each of its
-/// at most 900 `terms` takes about a tenth of a second.
+/// at most 900 `terms` takes about 40 ms.
 #[must_use]
 pub fn runaway_query(terms: usize) -> String {
     let term = format!("({} = 0)", ["length(v)"; 20].join(" + "));
     format!(
-        "WITH runaway(v) AS MATERIALIZED (SELECT printf('%.*c', 4000000, 'a')) \
+        "WITH runaway(v) AS MATERIALIZED (SELECT printf('%.*c', 2000000, 'a')) \
          SELECT {} FROM runaway",
         vec![term; terms].join(" + ")
     )

@@ -196,6 +196,7 @@ fn runaways_stay_visible_and_cost_only_their_database() {
         "in the databases: reads, writes",
     );
     wait_shown(&mut cluster, "/d/reads/statements", "WITH runaway");
+    let select = runaway_query(20);
     let many_arguments = format!("{select} WHERE char({})", ["49"; 130].join(","));
     for (sql, reason) in [
         (&*select, "still runs"),
