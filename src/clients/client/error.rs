@@ -147,6 +147,9 @@ pub enum ClientError {
     /// The command has stopped waiting for this.
     #[error("the recovery is unfinished: {0}; see `wallaby status`, and repeat the command")]
     RecoveryUnfinished(String),
+    /// The node at this URL runs an earlier release than the command.
+    #[error("not finalized: {0} runs an earlier release; upgrade all nodes first")]
+    NotUpgraded(String),
     /// These databases still have no quorum after `wallaby recover`.
     #[error("not recovered: {}; remove the causes above, and repeat the command", .0.join(", "))]
     NotRecovered(Vec<String>),

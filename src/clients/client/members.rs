@@ -107,7 +107,11 @@ fn finalize(cluster: &Cluster, flags: &MembersFlags) -> Result<(), ClientError> 
         flags.yes,
         "No node will be able to return to the previous release.",
     )?;
-    cluster.send_json(Method::POST, "/finalize", &json!({}))?;
+    match cluster.exchange(Method::POST, "/finalize", &json!({})) {
+        // An earlier release finalizes only its own version, and sends no body.
+        Err(ClientError::UnexpectedResponse(url)) => return Err(ClientError::NotUpgraded(url)),
+        result => result?,
+    };
     report("The upgrade is finalized.", &json!({ "finalized": true }));
     Ok(())
 }

@@ -16,7 +16,7 @@ pub(crate) async fn finalize(
 ) -> Response<Body> {
     let admin = server.database.admin();
     match admin.finalize_upgrade(parameters.timeout, caller).await {
-        Ok(()) => respond::empty(StatusCode::OK),
+        Ok(()) => respond::json(StatusCode::OK, r#"{"finalized":true}"#),
         Err(error) => respond::plain_error(&error),
     }
 }

@@ -537,7 +537,11 @@ paths:
       parameters:
         - $ref: '#/components/parameters/timeout'
       responses:
-        '200': {description: Every member has the cluster version of this release.}
+        '200':
+          description: Every member has the cluster version of this release.
+          content:
+            application/json:
+              schema: {type: object, required: [finalized], properties: {finalized: {const: true}}}
         '4XX': {$ref: '#/components/responses/Rejected'}
         '500': {$ref: '#/components/responses/Failed'}
         '503': {$ref: '#/components/responses/Unavailable'}
