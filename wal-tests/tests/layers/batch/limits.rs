@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
-use wallaby_sql::{RqliteProgram, StatementResult, Value};
+use wallaby_sql::{
+    Condition, RqliteProgram, Segment, SessionState, SqlCommit, StatementResult, Step, StepAction,
+    Value,
+};
 
-use super::fixture::{Fixture, execute, failed, only, results, transaction};
+use super::fixture::{Fixture, execute, failed, only, results, statement, transaction};
 
 /// Row 1 is too much for `expression`, whose index lies between two others.
 fn with_costly_row(expression: &str, [first, second]: [&str; 2]) -> Fixture {
@@ -35,9 +38,6 @@ fn repeated(text: &str, count: usize) -> String {
 fn exceeded_limit_leaves_no_part_of_a_write() {
     let long = repeated("a", 1_000_000);
     let ending = |count| format!("{} || 'b'", repeated("a", count));
-    let counts = "SELECT count(*) FROM t INDEXED BY earlier WHERE n = 7 UNION ALL
-        SELECT count(*) FROM t INDEXED BY later WHERE n = 7 UNION ALL
-        SELECT count(*) FROM t NOT INDEXED WHERE n = 7 UNION ALL SELECT count(*) FROM t";
     for (expression, second, expected) in [
         ("a LIKE b", repeated("a", 50_001), "too complex"),
         ("a LIKE b", format!("'%' || {}", ending(40_000)), "timeout"),
@@ -70,17 +70,51 @@ fn exceeded_limit_leaves_no_part_of_a_write() {
                         if error.message.contains(expected) || expected == "timeout"),
                     "{case}"
                 );
-                let plain = Connection::open(fixture.directory.path().join("db")).unwrap();
-                let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
-                let defined = plain.create_scalar_function("regexp", 2, flags, |_| Ok(1));
-                defined.unwrap();
-                let mut query = plain.prepare(counts).unwrap();
-                let found = query.query_map([], |row| row.get(0)).unwrap();
-                let found: Vec<i64> = found.map(Result::unwrap).collect();
-                assert_eq!(found, [1; 4], "{case}");
+                assert_row_is_whole(&fixture, &case);
+            }
+            if expected != "timeout" {
+                // A session goes on after the error, and commits what is left.
+                let step = |sql| Step {
+                    condition: Condition::default(),
+                    action: StepAction::Query,
+                    statement: statement(sql),
+                };
+                let steps = ["BEGIN", write, "COMMIT"].map(step).into();
+                let session = [Segment::new(steps, SessionState::default()).into()];
+                let end = fixture.writer.run(&fixture.connection, &session);
+                assert_eq!(end.sql_commit, SqlCommit::Done);
+                assert_row_is_whole(&fixture, expression);
             }
         }
     }
+}
+
+#[test]
+fn error_in_an_index_expression_leaves_no_part_of_a_write() {
+    let mut fixture = with_costly_row("a REGEXP b", ["'a'", "'('"]);
+    for write in [
+        "DELETE FROM t WHERE id = 1",
+        "UPDATE t SET n = 8, b = 'a' WHERE id = 1",
+    ] {
+        let result = fixture.one(write);
+        assert!(matches!(result, StatementResult::Failed(_)), "{result:?}");
+        assert_row_is_whole(&fixture, write);
+    }
+}
+
+/// Checks that the row of [`with_costly_row`] is unchanged in its table and in its plain indexes.
+fn assert_row_is_whole(fixture: &Fixture, case: &str) {
+    let counts = "SELECT count(*) FROM t INDEXED BY earlier WHERE n = 7 UNION ALL
+        SELECT count(*) FROM t INDEXED BY later WHERE n = 7 UNION ALL
+        SELECT count(*) FROM t NOT INDEXED WHERE n = 7 UNION ALL SELECT count(*) FROM t";
+    let plain = Connection::open(fixture.directory.path().join("db")).unwrap();
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
+    let defined = plain.create_scalar_function("regexp", 2, flags, |_| Ok(1));
+    defined.unwrap();
+    let mut query = plain.prepare(counts).unwrap();
+    let found = query.query_map([], |row| row.get(0)).unwrap();
+    let found: Vec<i64> = found.map(Result::unwrap).collect();
+    assert_eq!(found, [1; 4], "{case}");
 }
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(20);
