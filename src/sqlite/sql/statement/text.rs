@@ -39,6 +39,15 @@ impl<'a> Text<'a> {
         sql.get(self.next.offset..).unwrap_or_default()
     }
 
+    /// Adds the result of a statement, after which the request has these `counters`.
+    fn add(&mut self, keyword: Keyword, result: &StatementResult, counters: ChangeCounters) {
+        self.next.written.add(keyword, result);
+        // A result cannot tell the rowid 0 from no insert.
+        if counters.last_insert_id == 0 {
+            self.next.written.last_insert_id = 0;
+        }
+    }
+
     /// After the control statement ROLLBACK, with or without TO, the text reports no changes.
     fn forget_if_rolled_back(&mut self, control: &str) {
         if Tokens::new(control).any(|token| token.is_word("ROLLBACK")) {
@@ -185,12 +194,8 @@ impl Executor {
             space,
         )? {
             rows @ StatementResult::Rows(_) => text.rows = Some(rows),
-            written if !self.was_read => text.next.written.add(keyword, &written),
+            written if !self.was_read => text.add(keyword, &written, self.counters.current()),
             _ => {}
-        }
-        // A result cannot tell the rowid 0 from no insert, but the request's counter can.
-        if self.counters.current().last_insert_id == 0 {
-            text.next.written.last_insert_id = 0;
         }
         if self.is_aborted(connection) {
             return Err(rolled_back());
