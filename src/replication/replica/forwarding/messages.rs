@@ -204,6 +204,15 @@ pub(crate) async fn encode_reply(reply: ForwardedReply, version: ProtocolVersion
 }
 
 impl ForwardedRequest {
+    /// Whether a peer with this protocol `version` asks to adopt the cluster version. It means that
+    /// of its own release, and adopting this release's would shut it out.
+    pub(crate) fn finalizes_earlier_release(&self, version: ProtocolVersion) -> bool {
+        matches!(
+            self.work,
+            Operation::Settings(SettingsRequest::AdoptClusterVersion)
+        ) && version < ProtocolVersion::required_by(wallaby_wal::ClusterVersion::CURRENT)
+    }
+
     pub(crate) fn new(work: Operation, timeout: Duration, caller: Option<Credentials>) -> Self {
         let client = Client::current();
         Self {

@@ -342,6 +342,10 @@ impl PeerHandler {
     async fn run_forwarded(&self, call: Incoming) -> Result<Vec<u8>, Rejection> {
         let version = call.version;
         let forwarded: ForwardedRequest = call.decode()?;
+        if forwarded.finalizes_earlier_release(version) {
+            let refusal = RequestError::Failed("the sender runs the previous release".to_owned());
+            return Ok(encode_reply(Err(refusal.into()), version).await);
+        }
         let is_idempotent = forwarded.work.is_idempotent();
         if let Operation::Run(run) = &forwarded.work
             && matches!(run.program, Program::Rqlite(_))
