@@ -80,7 +80,7 @@ pub(crate) struct Scope {
     pub(crate) quotes: Quotes,
     /// Whether a VACUUM outside a transaction of the client stops the text: see [`TextPosition`].
     pub(crate) stops_at_vacuum: bool,
-    /// What the text has changed before it stopped there, if this is its rest.
+    /// The counters of the earlier statements, if the text resumes after a VACUUM.
     pub(crate) written_before: Option<ChangeCounters>,
     /// The number of leading statements to run. The rerun of a batch skips the others.
     pub(crate) statements_max: usize,

@@ -27,8 +27,8 @@ pub(super) fn file(session: &mut Session, path: &Path) -> Result<(), ClientError
     read.map_err(ClientError::file(path))
 }
 
-/// Whether `first_line` is a whole script with CR line ends. Without a final CR or a comment or a
-/// dot command, a CR is harmless, and may be part of a string.
+/// Whether `first_line` is a whole script with CR line ends. A CR may also be part of a string, so
+/// the script must end with one, or have a comment or a dot command that would hide later lines.
 fn has_only_cr_line_ends(first_line: &str) -> bool {
     let is_swallowed = |line: &str| line.contains("--") || line.trim_start().starts_with('.');
     match first_line.strip_suffix('\r') {

@@ -204,8 +204,8 @@ pub(crate) async fn encode_reply(reply: ForwardedReply, version: ProtocolVersion
 }
 
 impl ForwardedRequest {
-    /// Whether a peer with this protocol `version` asks to adopt the cluster version. It means that
-    /// of its own release, and adopting this release's would shut it out.
+    /// Whether a leader of an earlier release is finalizing its own upgrade. The request names no
+    /// cluster version, so this node would adopt the newest one and then reject that leader.
     pub(crate) fn finalizes_earlier_release(&self, version: ProtocolVersion) -> bool {
         matches!(
             self.work,
