@@ -136,7 +136,10 @@ impl Reader {
         time_slice: Duration,
     ) -> Option<Reply> {
         self.executor.guard.set_role(None);
-        let is_checked = self.pin_schema() == Some(version);
+        // Parsing a schema can take seconds, so that is left to `check_linear` in the pool.
+        let is_checked = self.pinned_version == Some(version)
+            && !self.executor.control.has_discarded_schema
+            && self.read_schema_version() == Some(version);
         let reply = is_checked.then(|| self.read(program, cancel_token, Some(time_slice)));
         self.schema_version.reset();
         self.executor.guard.set_role(Some(ThreadRole::Reader));
@@ -150,9 +153,11 @@ impl Reader {
         cancel_token: &CancelToken,
     ) -> Option<i64> {
         let version = self.pin_schema();
+        let is_loaded = self.executor.update_protection(&self.connection).is_ok();
         let guard = &self.executor.guard;
         guard.set_cancel_token(Some(cancel_token));
-        let is_accepted = self.executor.control.refresh_schema().is_ok()
+        let is_accepted = is_loaded
+            && self.executor.control.refresh_schema().is_ok()
             && program.statements().all(|statement| {
                 guard.start(&statement.sql, None);
                 let checked = is_linear(guard, &self.connection, &statement.sql);

@@ -136,3 +136,28 @@ fn fast_path_is_disabled_after_close() {
     fixture.readers.close();
     assert!(!uses_fast_path());
 }
+
+#[test]
+fn schema_change_is_parsed_in_the_pool() {
+    let fixture = fixture(1, 10);
+    let request = || query_with_integer("SELECT x FROM t WHERE id = ?", 1);
+    let fast_path = || {
+        let read = fixture
+            .readers
+            .try_fast_path(&request(), &CancelToken::default());
+        read.map(|read| single(read.outcomes[0].result.clone()))
+    };
+    for change in [
+        "CREATE INDEX i ON t(x, id)",
+        "DROP INDEX i",
+        "ALTER TABLE t ADD COLUMN y",
+    ] {
+        fixture.connection.execute_batch(change).unwrap();
+        assert_eq!(fast_path(), None, "{change}");
+        let value = (0..100_000).find_map(|_| {
+            fixture.run(request());
+            fast_path()
+        });
+        assert_eq!(value, Some(Value::Text("one".into())), "{change}");
+    }
+}
