@@ -386,8 +386,13 @@ impl Executor {
         scope: Scope,
     ) -> Result<(), Failure> {
         if let Some(pragma) = self.guard.take_foreign_keys_pragma() {
-            let is_open = self.has_open_transaction();
-            self.settings.apply(connection, pragma, is_open)?;
+            // libSQL's clients expect SQLite's rule: no effect inside a transaction.
+            let is_ignored = scope.rows.is_session()
+                && self.has_open_transaction()
+                && !pragma.works_in_transaction;
+            if !is_ignored {
+                self.settings.apply(connection, pragma.is_on)?;
+            }
         }
         if let Some(is_sensitive) = self.guard.take_like_pragma() {
             self.settings.set_like(connection, is_sensitive)?;

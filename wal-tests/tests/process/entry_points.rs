@@ -68,6 +68,37 @@ fn lenient_flags_affect_only_the_api_of_rqlite() {
     assert_eq!(bodies, json!([["text"]]));
 }
 
+#[test]
+fn new_definition_rejects_a_mistyped_condition() {
+    let cluster = ProcessCluster::start(1, &Formation::Join, &[]);
+    let address = cluster.address(0);
+    for definition in [
+        r#"CREATE VIEW old AS SELECT id FROM users WHERE "NAME" <> "a""#,
+        r#"CREATE INDEX i ON users(id) WHERE "NAME" IS NOT NULL"#,
+        r#"CREATE TABLE new(email CHECK ("NAME" LIKE "%@%"))"#,
+        r#"ALTER TABLE notes ADD COLUMN email CHECK ("NAME" <> '')"#,
+        r#"CREATE TRIGGER t AFTER INSERT ON notes BEGIN
+             SELECT RAISE(ABORT, "no") WHERE new.body = "x";
+             DELETE FROM users WHERE id <> "new"."owner" AND "NAME" <> new.body;
+           END"#,
+        r#"CREATE TRIGGER t AFTER INSERT ON notes
+           WHEN EXISTS (SELECT 1 FROM users WHERE "NAME" = new.body) BEGIN SELECT 1; END"#,
+    ] {
+        let mistyped = definition.replace("NAME", "emial");
+        reset(address, "");
+        let output = send(address, Rqlite("/db/execute"), &[&mistyped]);
+        assert!(output.contains("name mistyped?"), "{mistyped}: {output}");
+        let correct = definition.replace("NAME", "email");
+        let output = send(address, Rqlite("/db/execute"), &[&correct]);
+        assert!(!output.contains("error"), "{correct}: {output}");
+        // A dump of a database that has the definition must load.
+        reset(address, "");
+        assert_eq!(send(address, Import, &[&mistyped]), "");
+    }
+    let early = r#"CREATE VIEW early AS SELECT 1 FROM later WHERE "a" = 1"#;
+    assert!(!send(address, Rqlite("/db/execute"), &[early]).contains("error"));
+}
+
 fn check(address: &str, entry_points: &[EntryPoint]) {
     let mut differences = Vec::new();
     for scenario in SCENARIOS {
@@ -90,6 +121,10 @@ fn check(address: &str, entry_points: &[EntryPoint]) {
 
 /// As in a local libSQL file, a session accepts no string in double quotes.
 fn applies(scenario: &Scenario, entry_point: EntryPoint) -> bool {
+    if scenario.differs_in_libsql {
+        // The console's own script rewrites the statement, which a test in the browser checks.
+        return !matches!(entry_point, Sequence | Console);
+    }
     !scenario.has_quoted_strings || entry_point == Import || OF_RQLITE.contains(&entry_point)
 }
 

@@ -50,13 +50,13 @@ fn pragma_ends_with_its_request() {
     let cases: [(&str, &[&str], bool); 9] = [
         (EXECUTE, &[OFF, ORPHAN], true),
         (EXECUTE, &["pragma main.\"FOREIGN_KEYS\"(no)", ORPHAN], true),
-        (EXECUTE, &[OFF, "BEGIN", ON, ORPHAN, "COMMIT"], true),
+        (EXECUTE, &[OFF, "BEGIN", ON, ORPHAN, "COMMIT"], false),
         (EXECUTE, &[OFF, "VACUUM", ORPHAN], true),
         ("/db/execute?queue&wait", &[OFF, ORPHAN], true),
         ("/db/execute?transaction", &[OFF, ORPHAN, ON], true),
         ("/db/request?level=strong", &[OFF, ORPHAN], true),
         (EXECUTE, &[OFF, ON, ORPHAN], false),
-        (EXECUTE, &["BEGIN", OFF, ORPHAN, "COMMIT"], false),
+        (EXECUTE, &["BEGIN", OFF, ORPHAN, "COMMIT"], true),
     ];
     for (path, statements, is_off) in cases {
         let response = send(cluster, path, statements);
@@ -116,7 +116,7 @@ fn pragma_in_the_shell_applies_to_that_session_only() {
     };
     for pragma in [OFF, "\u{feff}/* = */ pragma main.[Foreign_Keys] ('no')"] {
         let output = shell(&format!(
-            ".level strong\n.mode list\n{pragma};\nBEGIN; {ORPHAN}; {ON}; COMMIT;
+            ".level strong\n.mode list\n{pragma};\nBEGIN; {ON}; {OFF}; {ORPHAN}; COMMIT;
              PRAGMA defer_foreign_keys=ON; {ORPHAN}; VACUUM;\n.import {csv} c\nPRAGMA foreign_keys;"
         ));
         assert_eq!(output, "0\nImported 1 rows into c\n");

@@ -1,5 +1,6 @@
 //! The state of a shell session: its connection, output settings and open transaction.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -201,7 +202,7 @@ impl Session {
             (Kind::Other, State::Open) if sets_secure_delete(text) => {
                 Err(ShellError::SecureDeleteInTransaction.into())
             }
-            (_, State::Open) => self.send_in_load(text, kind),
+            (_, State::Open) => self.send_in_load(&effective_in_transaction(text), kind),
             _ => self.send(text, kind),
         }
     }
@@ -287,7 +288,7 @@ impl Session {
             && !self.shows_time
             && statement::kind(text) == Kind::Other
             && !statement::has_verb(text, &["ROLLBACK"])
-            && !sets_secure_delete(text)
+            && wallaby_sql::pragma_assignment(text).is_none()
             && !self.repeats_definitions(text)
             && (self.load.as_ref()).is_none_or(|load| load.role(text) == Role::Continues)
     }
@@ -495,4 +496,16 @@ impl Session {
 
 fn sets_secure_delete(text: &str) -> bool {
     wallaby_sql::pragma_assignment(text).is_some_and(|(name, _)| name == "secure_delete")
+}
+
+/// SQLite would ignore `PRAGMA foreign_keys` inside a transaction, without an error.
+fn effective_in_transaction(text: &str) -> Cow<'_, str> {
+    match wallaby_sql::pragma_assignment(text) {
+        Some((name, value)) if name == "foreign_keys" => format!(
+            "PRAGMA request_foreign_keys='{}'",
+            value.replace('\'', "''")
+        )
+        .into(),
+        _ => text.into(),
+    }
 }

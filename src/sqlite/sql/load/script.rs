@@ -93,10 +93,7 @@ impl Script {
                 continue;
             }
             if let Some(is_on) = foreign_keys_pragma(&sql) {
-                // As in SQLite, the pragma has no effect inside a transaction.
-                if !in_transaction {
-                    foreign_keys = is_on;
-                }
+                foreign_keys = is_on;
                 continue;
             }
             if keyword == Keyword::Vacuum && !Tokens::new(&sql).any(|token| token.is_word("INTO")) {

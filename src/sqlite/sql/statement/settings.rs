@@ -10,7 +10,7 @@ use rusqlite::{Connection, ffi};
 use crate::failure::Failure;
 use crate::functions::like;
 use crate::guard::authorizer::{FlagPragmas, Guard, Mode};
-use crate::guard::pragmas::{Flags, ForeignKeysPragma};
+use crate::guard::pragmas::Flags;
 use crate::raw;
 use crate::session::progress::SessionState;
 use crate::statement::secure_delete::SecureDelete;
@@ -82,20 +82,14 @@ impl Settings {
         Ok(())
     }
 
-    /// Applies a client's pragma to the current request.
-    pub(crate) fn apply(
-        &mut self,
-        connection: &Connection,
-        pragma: ForeignKeysPragma,
-        in_transaction: bool,
-    ) -> Result<(), Failure> {
-        // As in SQLite, `foreign_keys` has no effect inside a transaction.
-        if pragma.is_on == self.foreign_keys || (in_transaction && !pragma.works_in_transaction) {
+    /// Applies a client's `PRAGMA foreign_keys` to the current request.
+    pub(crate) fn apply(&mut self, connection: &Connection, is_on: bool) -> Result<(), Failure> {
+        if is_on == self.foreign_keys {
             return Ok(());
         }
         // An open deferred violation would otherwise fail the COMMIT of the whole batch.
         self.check_foreign_keys(connection)?;
-        self.enforce_foreign_keys(connection, pragma.is_on)
+        self.enforce_foreign_keys(connection, is_on)
     }
 
     /// Sets `data_version` before the client takes its snapshot. A value that is ahead of the data

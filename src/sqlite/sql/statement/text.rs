@@ -156,8 +156,11 @@ impl Executor {
         let mut is_cacheable = start.offset == 0;
         if let Some(prepared) = prepared
             .as_mut()
-            .filter(|_| scope.quotes == Quotes::Checked)
+            .filter(|_| matches!(scope.quotes, Quotes::Checked | Quotes::Dumped))
         {
+            if keyword == Keyword::Define && scope.quotes == Quotes::Checked {
+                self.check_conditions(connection, own_sql)?;
+            }
             is_cacheable &= self.check_quotes(connection, prepared, keyword, own_sql)?;
         }
         text.next.offset = end.max(start.offset + 1);
@@ -238,6 +241,26 @@ impl Executor {
         };
         *prepared = checked;
         Ok(true)
+    }
+
+    /// Fails if a condition of the definition `sql` begins with a mistyped name.
+    fn check_conditions(&self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+        let conditions = quotes::conditions_of(sql);
+        for condition in &conditions {
+            let compiled = Prepared::new(connection, &terminate(condition)?, 0);
+            if let Some(failure) = compiled
+                .err()
+                .and_then(|it| quotes::mistyped_in(condition, it))
+            {
+                return Err(failure);
+            }
+        }
+        if !conditions.is_empty() {
+            // The guard must describe the definition, not the last of its parts.
+            self.guard.take_denial();
+            protection::compile(connection, &self.guard, &terminate(sql)?, 0)?;
+        }
+        Ok(())
     }
 
     /// Admits the statement that follows `count` others of its text.

@@ -13,9 +13,11 @@ use crate::text::tokens::{self, Keyword, Token, Tokens};
 pub enum Quotes {
     /// Nowhere.
     Strict,
-    /// In `INSERT ... VALUES` and in definitions, of which dumps consist.
+    /// In `INSERT ... VALUES`, and in definitions unless it begins a condition.
     #[default]
     Checked,
+    /// In `INSERT ... VALUES` and in definitions, of which dumps consist. Only loads use it.
+    Dumped,
     /// Everywhere, as in rqlite.
     Lenient,
 }
@@ -50,14 +52,110 @@ pub(crate) fn with_backticks(sql: &str) -> Option<String> {
     loop {
         let start = tokens.next_offset();
         if tokens.rest_of_text().starts_with('"') {
-            // The spaces separate it from a name in backticks that touches it.
-            let name = tokens.name()?.replace('`', "``");
-            rewritten.extend([&sql[copied..start], " `", &name, "` "]);
+            rewritten.extend([&sql[copied..start], &in_backticks(&tokens.name()?)]);
             copied = tokens.offset();
         } else if tokens.next().is_none() {
             return (copied > 0).then(|| rewritten + &sql[copied..]);
         }
     }
+}
+
+/// Returns statements that compile only if each name in double quotes that begins a condition of
+/// the definition `sql` is a column.
+///
+/// SQLite resolves the names of a view or a trigger only when it is used, so those are taken apart.
+pub(crate) fn conditions_of(sql: &str) -> Vec<String> {
+    let mut tokens = Tokens::new(sql);
+    let kind = find(&mut tokens, &["ALTER", "TABLE", "INDEX", "VIEW", "TRIGGER"]);
+    let is = |word| kind.is_some_and(|kind| kind.is_word(word));
+    let added = is("ALTER").then(|| added_check(tokens.clone())).flatten();
+    let parts = if let Some(query) = &added {
+        vec![query.as_str()]
+    } else if is("VIEW") {
+        let query = find(&mut tokens, &["AS"]).map(|_| tokens.rest_of_text());
+        Vec::from_iter(query)
+    } else if is("TRIGGER") {
+        let body = find(&mut tokens, &["BEGIN"]).map(|_| tokens.rest_of_text());
+        let mut parts = Vec::from_iter(tokens::split_at_semicolons(body.unwrap_or_default()));
+        let mut head = Tokens::new(&sql[..sql.len() - body.unwrap_or_default().len()]);
+        parts.extend(find(&mut head, &["WHEN"]).map(|_| head.rest_of_text()));
+        parts
+    } else {
+        vec![sql]
+    };
+    let parts = parts.into_iter();
+    Vec::from_iter(parts.filter_map(|part| condition_with_backticks(part, is("TRIGGER"))))
+}
+
+/// A query with the CHECK constraint of `TABLE name ADD COLUMN ...`, in which SQLite would resolve
+/// names only while it loads the schema.
+fn added_check(mut tokens: Tokens<'_>) -> Option<String> {
+    tokens.skip_word("TABLE");
+    let (_, table) = tokens.qualified_name()?;
+    tokens.skip_word("ADD").then_some(())?;
+    tokens.skip_word("COLUMN");
+    let column = tokens.clone().name()?;
+    find(&mut tokens, &["CHECK"])?;
+    let check = tokens.rest_of_text();
+    tokens.skip_symbol(b'(');
+    tokens.skip_group();
+    let check = &check[..check.len() - tokens.rest().len()];
+    let (table, column) = (in_backticks(&table), in_backticks(&column));
+    Some(format!(
+        "SELECT 1 FROM {table}, (SELECT NULL AS {column}) WHERE {check}"
+    ))
+}
+
+/// The spaces separate the name from another one in backticks that touches it.
+fn in_backticks(name: &str) -> String {
+    format!(" `{}` ", name.replace('`', "``"))
+}
+
+/// Rewrites one part for [`conditions_of`]. In a trigger, NULL replaces what exists only there.
+fn condition_with_backticks(sql: &str, is_trigger: bool) -> Option<String> {
+    const BEFORE: [&str; 7] = ["AND", "HAVING", "NOT", "ON", "OR", "WHEN", "WHERE"];
+    const AFTER: [&str; 9] = [
+        "BETWEEN", "GLOB", "IN", "IS", "ISNULL", "LIKE", "NOT", "NOTNULL", "REGEXP",
+    ];
+    let is_any = |token: Token<'_>, words: &[&str]| words.iter().any(|word| token.is_word(word));
+    let mut tokens = Tokens::new(sql);
+    let (mut rewritten, mut has_name, mut begins_condition) = (String::new(), false, true);
+    while let Some(token) = tokens.clone().next() {
+        let (copied, start) = (tokens.offset(), tokens.next_offset());
+        rewritten.push_str(&sql[copied..start]);
+        let name = tokens.name().unwrap_or_default();
+        let is_row = ["new", "old"]
+            .iter()
+            .any(|it| name.eq_ignore_ascii_case(it));
+        let is_compared = tokens.clone().next().is_some_and(|next| {
+            matches!(next, Token::Symbol(b'=' | b'<' | b'>' | b'!')) || is_any(next, &AFTER)
+        });
+        if begins_condition && is_compared && sql[start..].starts_with('"') {
+            rewritten.push_str(&in_backticks(&name));
+            has_name = true;
+        } else if is_trigger && is_row && tokens.skip_symbol(b'.') {
+            tokens.name();
+            rewritten.push_str(" NULL ");
+        } else if is_trigger && token.is_word("RAISE") && tokens.skip_symbol(b'(') {
+            tokens.skip_group();
+            rewritten.push_str(" NULL ");
+        } else if is_trigger && token.is_word("BEGIN") && tokens.rest_of_text().is_empty() {
+            rewritten.insert_str(0, "SELECT ");
+        } else {
+            rewritten.push_str(&sql[start..tokens.offset()]);
+        }
+        begins_condition = token == Token::Symbol(b'(') || is_any(token, &BEFORE);
+    }
+    has_name.then_some(rewritten)
+}
+
+/// The error for a definition whose [condition](conditions_of) does not compile, if a name in
+/// backticks is the cause. A view or a trigger may use a table that does not exist yet.
+pub(crate) fn mistyped_in(condition: &str, failure: Failure) -> Option<Failure> {
+    let name = failure.message.strip_prefix("no such column: ")?;
+    condition
+        .contains(&in_backticks(name))
+        .then(|| mistyped(failure))
 }
 
 fn find<'s>(tokens: &mut Tokens<'s>, words: &[&str]) -> Option<Token<'s>> {

@@ -51,7 +51,7 @@ const SCOPE: Scope = Scope {
     timeout: None,
     is_transaction: false,
     has_only_assignments: false,
-    quotes: Quotes::Checked,
+    quotes: Quotes::Dumped,
     stops_at_vacuum: false,
     written_before: None,
     statements_max: usize::MAX,

@@ -443,10 +443,9 @@ fn foreign_keys_pragma_is_scoped_to_its_request() {
             vec!["PRAGMA request_foreign_keys=OFF; nonsense", &one],
             vec![failed("near \"nonsense\": syntax error"), written(1, 1)],
         ),
-        // As in SQLite, the pragma has no effect inside a transaction.
         (
             vec!["BEGIN; PRAGMA foreign_keys=OFF", &one, "COMMIT"],
-            vec![written(0, 0), violated(), failed(NOT_RUN)],
+            vec![written(0, 0), written(1, 1), written(0, 0)],
         ),
         (
             vec![off, "INSERT INTO trap VALUES (1)", &one],

@@ -80,6 +80,12 @@ fn delete_cascades_and_drop_does_not() {
             it.shows("#confirm-title", &["Run 1 destructive statement?"]);
             it.click("#confirm-yes");
             it.shows("#results td", &["2"]);
+            it.submit(
+                "BEGIN; /* no parent */ PRAGMA foreign_keys = OFF; INSERT INTO c VALUES(7);
+                 SELECT max(p) FROM c; COMMIT",
+                "run",
+            );
+            it.shows("#results td", &["7"]);
         });
     });
 }

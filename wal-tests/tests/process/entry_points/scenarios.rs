@@ -10,6 +10,8 @@ pub(super) struct Scenario {
     pub(super) query: &'static str,
     pub(super) rows: &'static str,
     pub(super) has_quoted_strings: bool,
+    /// Whether libSQL's clients get SQLite's behaviour instead.
+    pub(super) differs_in_libsql: bool,
 }
 
 pub(super) const RESET: &str = "
@@ -32,6 +34,7 @@ const UNCHANGED: Scenario = Scenario {
     query: COUNTS,
     rows: "[[3,2]]",
     has_quoted_strings: false,
+    differs_in_libsql: false,
 };
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -110,6 +113,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
             "PRAGMA foreign_keys=OFF",
             "REPLACE INTO users VALUES(1, 'c')",
         ],
+        ..UNCHANGED
+    },
+    Scenario {
+        rule: "the pragma works inside a transaction",
+        statements: &[
+            "BEGIN",
+            "PRAGMA foreign_keys=OFF",
+            "REPLACE INTO users VALUES(1, 'c')",
+            "COMMIT",
+        ],
+        differs_in_libsql: true,
         ..UNCHANGED
     },
     Scenario {

@@ -126,10 +126,15 @@ export async function read(query, parameters, signal = AbortSignal.timeout(TIMEO
   return result.values ?? [];
 }
 
+const FOREIGN_KEYS_PRAGMA =
+  /^((?:\s|--[^\n]*\n|\/\*(?:[^*]|\*(?!\/))*\*\/)*pragma\s+(?:\w+\.)?)foreign_keys(?=\s*[=(])/i;
+
 // Runs statements on a libSQL stream of their own, with foreign keys on, until one fails. Returns
 // the `results` up to that one, and whether a transaction `wasOpen` at the end and is rolled back.
 export async function runScript(statements, parameters, signal) {
-  const steps = ["PRAGMA foreign_keys=ON", ...statements].map((sql, at) =>
+  // Inside a transaction, SQLite would ignore this pragma without an error.
+  const effective = (sql) => sql.replace(FOREIGN_KEYS_PRAGMA, "$1request_foreign_keys");
+  const steps = ["PRAGMA foreign_keys=ON", ...statements.map(effective)].map((sql, at) =>
     ({ stmt: { sql }, condition: at ? { type: "ok", step: at - 1 } : undefined }));
   const requests = [{ type: "batch", batch: { steps } }, { type: "get_autocommit" },
     { type: "close" }];
