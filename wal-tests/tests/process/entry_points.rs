@@ -81,13 +81,19 @@ fn new_definition_rejects_a_mistyped_condition() {
              SELECT RAISE(ABORT, "no") WHERE new.body = "x";
              DELETE FROM users WHERE id <> "new"."owner" AND "NAME" <> new.body;
            END"#,
+        r#"CREATE TRIGGER t AFTER UPDATE OF begin ON notes BEGIN
+             DELETE FROM users WHERE ("NAME" || '') COLLATE nocase <> new.body;
+             SELECT * FROM (SELECT new.body) WHERE "body" BETWEEN "a" AND "z";
+           END"#,
         r#"CREATE TRIGGER t AFTER INSERT ON notes
            WHEN EXISTS (SELECT 1 FROM users WHERE "NAME" = new.body) BEGIN SELECT 1; END"#,
     ] {
         let mistyped = definition.replace("NAME", "emial");
         reset(address, "");
-        let output = send(address, Rqlite("/db/execute"), &[&mistyped]);
-        assert!(output.contains("name mistyped?"), "{mistyped}: {output}");
+        for entry_point in [Rqlite("/db/execute"), Sequence, Script] {
+            let output = send(address, entry_point, &[&mistyped]);
+            assert!(output.contains("name mistyped?"), "{mistyped}: {output}");
+        }
         let correct = definition.replace("NAME", "email");
         let output = send(address, Rqlite("/db/execute"), &[&correct]);
         assert!(!output.contains("error"), "{correct}: {output}");

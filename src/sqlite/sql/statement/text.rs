@@ -153,14 +153,14 @@ impl Executor {
         let mode = (keyword, prepare_mode(keyword, scope.kind));
         let (mut prepared, end) = self.compile(connection, &text.terminated, start.offset, mode)?;
         let own_sql = sql.get(start.offset..end).unwrap_or_default();
+        if keyword == Keyword::Define && matches!(scope.quotes, Quotes::Checked | Quotes::Strict) {
+            self.check_conditions(connection, own_sql, scope.quotes)?;
+        }
         let mut is_cacheable = start.offset == 0;
         if let Some(prepared) = prepared
             .as_mut()
             .filter(|_| matches!(scope.quotes, Quotes::Checked | Quotes::Dumped))
         {
-            if keyword == Keyword::Define && scope.quotes == Quotes::Checked {
-                self.check_conditions(connection, own_sql)?;
-            }
             is_cacheable &= self.check_quotes(connection, prepared, keyword, own_sql)?;
         }
         text.next.offset = end.max(start.offset + 1);
@@ -244,23 +244,31 @@ impl Executor {
     }
 
     /// Fails if a condition of the definition `sql` begins with a mistyped name.
-    fn check_conditions(&self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+    ///
+    /// A strict client would notice that when it uses the definition, but other clients would not.
+    fn check_conditions(
+        &self,
+        connection: &Connection,
+        sql: &str,
+        quotes: Quotes,
+    ) -> Result<(), Failure> {
         let conditions = quotes::conditions_of(sql);
-        for condition in &conditions {
-            let compiled = Prepared::new(connection, &terminate(condition)?, 0);
-            if let Some(failure) = compiled
-                .err()
-                .and_then(|it| quotes::mistyped_in(condition, it))
-            {
-                return Err(failure);
-            }
+        if conditions.is_empty() {
+            return Ok(());
         }
-        if !conditions.is_empty() {
-            // The guard must describe the definition, not the last of its parts.
-            self.guard.take_denial();
-            protection::compile(connection, &self.guard, &terminate(sql)?, 0)?;
+        self.settings.set_strict_quotes(connection, false)?;
+        let mistyped = conditions.iter().find_map(|condition| {
+            let failure = Prepared::new(connection, &terminate(condition).ok()?, 0).err()?;
+            quotes::mistyped_in(condition, failure)
+        });
+        self.settings
+            .set_strict_quotes(connection, quotes == Quotes::Strict)?;
+        self.guard.take_denial();
+        if let Some(failure) = mistyped {
+            return Err(failure);
         }
-        Ok(())
+        // The guard must describe the definition, not the last of its parts.
+        protection::compile(connection, &self.guard, &terminate(sql)?, 0).map(drop)
     }
 
     /// Admits the statement that follows `count` others of its text.

@@ -75,7 +75,7 @@ pub(crate) fn conditions_of(sql: &str) -> Vec<String> {
         let query = find(&mut tokens, &["AS"]).map(|_| tokens.rest_of_text());
         Vec::from_iter(query)
     } else if is("TRIGGER") {
-        let body = find(&mut tokens, &["BEGIN"]).map(|_| tokens.rest_of_text());
+        let body = trigger_body(tokens);
         let mut parts = Vec::from_iter(tokens::split_at_semicolons(body.unwrap_or_default()));
         let mut head = Tokens::new(&sql[..sql.len() - body.unwrap_or_default().len()]);
         parts.extend(find(&mut head, &["WHEN"]).map(|_| head.rest_of_text()));
@@ -85,6 +85,19 @@ pub(crate) fn conditions_of(sql: &str) -> Vec<String> {
     };
     let parts = parts.into_iter();
     Vec::from_iter(parts.filter_map(|part| condition_with_backticks(part, is("TRIGGER"))))
+}
+
+/// The text after the keyword BEGIN, which can also be the name of a column.
+fn trigger_body(mut tokens: Tokens<'_>) -> Option<&str> {
+    const VERBS: [&str; 7] = [
+        "DELETE", "INSERT", "REPLACE", "SELECT", "UPDATE", "VALUES", "WITH",
+    ];
+    loop {
+        find(&mut tokens, &["BEGIN"])?;
+        if is_any(tokens.clone().next()?, &VERBS) {
+            return Some(tokens.rest_of_text());
+        }
+    }
 }
 
 /// A query with the CHECK constraint of `TABLE name ADD COLUMN ...`, in which SQLite would resolve
@@ -113,29 +126,38 @@ fn in_backticks(name: &str) -> String {
 
 /// Rewrites one part for [`conditions_of`]. In a trigger, NULL replaces what exists only there.
 fn condition_with_backticks(sql: &str, is_trigger: bool) -> Option<String> {
-    const BEFORE: [&str; 7] = ["AND", "HAVING", "NOT", "ON", "OR", "WHEN", "WHERE"];
-    const AFTER: [&str; 9] = [
-        "BETWEEN", "GLOB", "IN", "IS", "ISNULL", "LIKE", "NOT", "NOTNULL", "REGEXP",
+    // After these, a string can be the value of a CASE, the end of a range, or an argument.
+    const MAY_BEGIN: [&str; 4] = ["AND", "NOT", "ON", "WHEN"];
+    const BEGINS: [&str; 4] = ["CHECK", "HAVING", "OR", "WHERE"];
+    const COMPARES: [&str; 11] = [
+        "BETWEEN", "COLLATE", "GLOB", "IN", "IS", "ISNULL", "LIKE", "MATCH", "NOT", "NOTNULL",
+        "REGEXP",
     ];
-    let is_any = |token: Token<'_>, words: &[&str]| words.iter().any(|word| token.is_word(word));
     let mut tokens = Tokens::new(sql);
-    let (mut rewritten, mut has_name, mut begins_condition) = (String::new(), false, true);
+    let (mut rewritten, mut has_name, mut begins) = (String::new(), false, false);
+    let mut previous = Token::Symbol(b'(');
+    // A subquery of a trigger can name its result after `new.NAME`.
+    let mut selected = Vec::new();
     while let Some(token) = tokens.clone().next() {
         let (copied, start) = (tokens.offset(), tokens.next_offset());
         rewritten.push_str(&sql[copied..start]);
-        let name = tokens.name().unwrap_or_default();
-        let is_row = ["new", "old"]
-            .iter()
-            .any(|it| name.eq_ignore_ascii_case(it));
+        let name = tokens.name().unwrap_or_default().to_ascii_lowercase();
         let is_compared = tokens.clone().next().is_some_and(|next| {
-            matches!(next, Token::Symbol(b'=' | b'<' | b'>' | b'!')) || is_any(next, &AFTER)
+            matches!(next, Token::Symbol(b'=' | b'<' | b'>' | b'!')) || is_any(next, &COMPARES)
         });
-        if begins_condition && is_compared && sql[start..].starts_with('"') {
+        let may_begin = previous == Token::Symbol(b'(') || is_any(previous, &MAY_BEGIN);
+        if is_trigger && ["new", "old"].contains(&name.as_str()) && tokens.skip_symbol(b'.') {
+            let column = tokens.name().unwrap_or_default().to_ascii_lowercase();
+            if previous == Token::Symbol(b',') || previous.is_word("SELECT") {
+                selected.push(column);
+            }
+            rewritten.push_str(" NULL ");
+        } else if (begins || (may_begin && is_compared))
+            && sql[start..].starts_with('"')
+            && !selected.contains(&name)
+        {
             rewritten.push_str(&in_backticks(&name));
             has_name = true;
-        } else if is_trigger && is_row && tokens.skip_symbol(b'.') {
-            tokens.name();
-            rewritten.push_str(" NULL ");
         } else if is_trigger && token.is_word("RAISE") && tokens.skip_symbol(b'(') {
             tokens.skip_group();
             rewritten.push_str(" NULL ");
@@ -144,7 +166,8 @@ fn condition_with_backticks(sql: &str, is_trigger: bool) -> Option<String> {
         } else {
             rewritten.push_str(&sql[start..tokens.offset()]);
         }
-        begins_condition = token == Token::Symbol(b'(') || is_any(token, &BEFORE);
+        begins = is_any(token, &BEGINS) || (begins && token == Token::Symbol(b'('));
+        previous = token;
     }
     has_name.then_some(rewritten)
 }
@@ -159,7 +182,11 @@ pub(crate) fn mistyped_in(condition: &str, failure: Failure) -> Option<Failure> 
 }
 
 fn find<'s>(tokens: &mut Tokens<'s>, words: &[&str]) -> Option<Token<'s>> {
-    tokens.find(|token| words.iter().any(|word| token.is_word(word)))
+    tokens.find(|token| is_any(*token, words))
+}
+
+fn is_any(token: Token<'_>, words: &[&str]) -> bool {
+    words.iter().any(|word| token.is_word(word))
 }
 
 /// The error for a statement that compiles, but not [`with_backticks`].
