@@ -1,6 +1,7 @@
 //! Reads the configuration files of `--auto-backup` and `--auto-restore`, in rqlite's JSON format.
 //!
-//! `$NAME` and `${NAME}` expand to environment variables.
+//! `$NAME` and `${NAME}` expand to environment variables. Only an access key and the region may
+//! have one that is not set, because they have other sources.
 //!
 //! | Field | Meaning |
 //! |---|---|
@@ -8,6 +9,7 @@
 //! | `type` | `s3`, `gcs` or `file` |
 //! | `sub` | the location of the backup; its fields depend on `type` |
 //! | `interval` | backup: the time between backups, such as `5m` |
+//! | `generations` | backup: the number of earlier backups to keep, one for each day |
 //! | `no_compress` | backup: do not compress with gzip |
 //! | `timestamp` | backup: prefix the object name with the time |
 //! | `vacuum` | backup: compact the copy first |
@@ -16,14 +18,16 @@
 //! rqlite's `timeout` and `project_id` are accepted, but not needed. Any other field is an error.
 
 use std::fs;
+use std::io::{BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::Value;
-use wallaby_archive::BackupAddress;
+use wallaby_archive::{BackupAddress, S3Location};
 use wallaby_ops::AutoBackupOptions;
 use wallaby_ops::env_vars::{self, Syntax};
 use wallaby_runtime::config::unknown_field::UnknownField;
+use wallaby_text::TextReader;
 
 use crate::cli::config_error::{ConfigError, ValueError};
 use crate::cli::flag_values::{DurationError, parse_duration};
@@ -49,6 +53,8 @@ pub(crate) enum BackupConfigError {
     WrongType(String, &'static str),
     #[error("type: invalid value {0:?}; expected one of s3, gcs, file")]
     UnknownType(String),
+    #[error("{0} uses the variable {1}, which is not set; set it, or correct the file")]
+    UnsetVariable(String, String),
     #[error("version must be 1")]
     UnsupportedVersion,
 }
@@ -79,6 +85,8 @@ pub(crate) fn backup(path: &Path) -> Result<AutoBackupOptions, ConfigError> {
     Ok(AutoBackupOptions {
         cluster_name: None,
         address: file.address().map_err(reject)?,
+        generations: (file.0["generations"].as_u64())
+            .map_or(GENERATIONS, |count| count.try_into().unwrap_or(u16::MAX)),
         interval,
         is_compressed: !file.is_on("no_compress"),
         is_timestamped: file.is_on("timestamp"),
@@ -101,11 +109,11 @@ pub(crate) fn restore(from: &str) -> Result<RestoreFrom, ConfigError> {
         return Ok(RestoreFrom::File(path.to_owned()));
     }
     let reject = |source| invalid_file("auto-restore", path, source);
-    let mut head = [0];
-    let opened = fs::File::open(path);
-    let read = opened.and_then(|mut file| std::io::Read::read(&mut file, &mut head));
-    read.map_err(|error| reject(error.into()))?;
-    if head != *b"{" {
+    let opened = fs::File::open(path).map_err(|error| reject(error.into()))?;
+    let mut bytes = BufReader::new(TextReader::new(opened)).bytes();
+    // The load reports a file that is no text, or cannot be read.
+    let first = bytes.find(|byte| !byte.as_ref().is_ok_and(u8::is_ascii_whitespace));
+    if !matches!(first, Some(Ok(b'{'))) {
         return Ok(RestoreFrom::File(path.to_owned()));
     }
     let file = File::read(path).map_err(reject)?;
@@ -126,8 +134,10 @@ struct File(Value);
 
 impl File {
     fn read(path: &Path) -> Result<Self, BackupConfigError> {
-        let text = env_vars::expand(&fs::read_to_string(path)?, Syntax::Shell, |_| {});
-        let file = Self(serde_json::from_str(&text)?);
+        let mark = |name: &str| format!("{UNSET}{name}{UNSET}");
+        let text = env_vars::expand(&wallaby_text::read(path)?, Syntax::Shell, mark);
+        let mut file = Self(serde_json::from_str(&text)?);
+        resolve_unset("", &mut file.0)?;
         file.check_fields(&FIELDS)?;
         match file.0["version"].as_u64() {
             Some(1) => Ok(file),
@@ -143,6 +153,7 @@ impl File {
                     return Err(UnknownField::new(name, known.iter().copied()).into());
                 }
                 "sub" | "timeout" | "version" => continue,
+                "generations" => (value.is_u64(), "a number, such as 7"),
                 "continue_on_failure"
                 | "force_path_style"
                 | "no_compress"
@@ -184,36 +195,86 @@ impl File {
                 bucket: required("bucket")?,
                 name: required("name")?,
                 credentials_path: sub.text("credentials_path"),
+                kms_key_name: sub.text("kms_key_name"),
             }),
             // The credentials would appear in every error of the object store client.
             "s3" if sub.text("endpoint").contains('@') => {
                 Err(BackupConfigError::CredentialsInEndpoint)
             }
             "s3" => Ok(BackupAddress::S3 {
-                endpoint: with_scheme(sub.text("endpoint")),
-                region: sub.text("region"),
-                access_key_id: sub.text("access_key_id"),
-                secret_access_key: sub.text("secret_access_key"),
-                bucket: required("bucket")?,
+                location: sub.s3_location(required("bucket")?)?,
                 path: required("path")?,
-                force_path_style: sub.is_on("force_path_style"),
             }),
             other => Err(BackupConfigError::UnknownType(other.to_owned())),
         }
+    }
+
+    fn s3_location(&self, bucket: String) -> Result<S3Location, BackupConfigError> {
+        let optional = |name| Some(self.text(name)).filter(|text| !text.is_empty());
+        let (algorithm, key) = (
+            optional("server_side_encryption"),
+            optional("sse_kms_key_id"),
+        );
+        match (algorithm.as_deref(), &key) {
+            (None | Some("AES256"), None) | (Some("aws:kms" | "aws:kms:dsse"), _) => {}
+            (_, key) => {
+                let expected = match key {
+                    Some(_) => "aws:kms or aws:kms:dsse, for sse_kms_key_id",
+                    None => "AES256, aws:kms or aws:kms:dsse",
+                };
+                let name = "server_side_encryption".to_owned();
+                return Err(BackupConfigError::WrongType(name, expected));
+            }
+        }
+        Ok(S3Location {
+            bucket,
+            endpoint: optional("endpoint").map(with_scheme),
+            region: optional("region"),
+            key: optional("access_key_id").map(|id| (id, self.text("secret_access_key"))),
+            is_path_style: self.0["force_path_style"].as_bool(),
+            encryption: algorithm.map(|algorithm| (algorithm, key)),
+        })
+    }
+}
+
+/// Removes the marks of unset variables from the field `name`, or fails if it may have none.
+fn resolve_unset(name: &str, value: &mut Value) -> Result<(), BackupConfigError> {
+    match value {
+        Value::Object(fields) => {
+            let mut fields = fields.iter_mut();
+            fields.try_for_each(|(name, value)| resolve_unset(name, value))
+        }
+        Value::String(text) => {
+            let mut variables = text.split(UNSET).skip(1).step_by(2);
+            if let Some(variable) = variables.find(|variable| !variable.is_empty())
+                && !["access_key_id", "region", "secret_access_key"].contains(&name)
+            {
+                let variable = variable.to_owned();
+                return Err(BackupConfigError::UnsetVariable(name.to_owned(), variable));
+            }
+            *text = text.split(UNSET).step_by(2).collect();
+            Ok(())
+        }
+        _ => Ok(()),
     }
 }
 
 /// As in rqlite, an endpoint without a scheme means HTTPS.
 fn with_scheme(endpoint: String) -> String {
-    if endpoint.is_empty() || endpoint.contains("://") {
+    if endpoint.contains("://") {
         return endpoint;
     }
     format!("https://{endpoint}")
 }
 
+/// Encloses the name of an unset variable until the text is parsed. It is a private-use character.
+const UNSET: char = '\u{e000}';
+/// One week.
+const GENERATIONS: u16 = 7;
 /// One file may serve both flags.
-const FIELDS: [&str; 9] = [
+const FIELDS: [&str; 10] = [
     "continue_on_failure",
+    "generations",
     "interval",
     "no_compress",
     "sub",
@@ -225,7 +286,16 @@ const FIELDS: [&str; 9] = [
 ];
 const SUB_FIELDS: [(&str, &[&str]); 3] = [
     ("file", &["dir", "name"]),
-    ("gcs", &["bucket", "credentials_path", "name", "project_id"]),
+    (
+        "gcs",
+        &[
+            "bucket",
+            "credentials_path",
+            "kms_key_name",
+            "name",
+            "project_id",
+        ],
+    ),
     (
         "s3",
         &[
@@ -236,6 +306,8 @@ const SUB_FIELDS: [(&str, &[&str]); 3] = [
             "path",
             "region",
             "secret_access_key",
+            "server_side_encryption",
+            "sse_kms_key_id",
         ],
     ),
 ];
@@ -261,13 +333,14 @@ mod tests {
         assert_eq!(options.interval, Duration::from_secs(300));
         assert!(options.is_compressed && !options.is_timestamped && !options.is_vacuumed);
         let expected = BackupAddress::S3 {
-            endpoint: "https://s3.here".to_owned(),
-            region: "us".to_owned(),
-            access_key_id: format!("{}x", std::env::var("HOME").unwrap()),
-            secret_access_key: String::new(),
-            bucket: "b".to_owned(),
+            location: S3Location {
+                bucket: "b".to_owned(),
+                endpoint: Some("https://s3.here".to_owned()),
+                region: Some("us".to_owned()),
+                key: Some((std::env::var("HOME").unwrap() + "x", String::new())),
+                ..S3Location::default()
+            },
             path: "a/db.gz".to_owned(),
-            force_path_style: false,
         };
         assert_eq!(options.address, expected);
     }
@@ -287,6 +360,11 @@ mod tests {
                 "unknown field `encryption`",
             ),
             (r#"{"version": 2}"#, "version"),
+            (
+                r#"{"version": 1, "sub": {"dir": "/a/$NOT_SET_ANYWHERE"}}"#,
+                "dir uses the variable NOT_SET_ANYWHERE",
+            ),
+            (r#"{"version": 1, "generations": -1}"#, "must be a number"),
             (r#"{"version": 1, "interval": "soon"}"#, "interval"),
             (r#"{"version": 1, "interval": "1m", "type": "ftp"}"#, "ftp"),
             (

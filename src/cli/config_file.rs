@@ -10,7 +10,7 @@
 use std::any::TypeId;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::{env, fs, io};
+use std::{env, io};
 
 use clap::{Arg, Command};
 use toml::{Table, Value};
@@ -144,7 +144,7 @@ fn read(
     commands: &[&Command],
     is_given: impl Fn(&Arg) -> bool,
 ) -> Result<Vec<OsString>, Cause> {
-    let text = fs::read_to_string(file)?;
+    let text = wallaby_text::read(file)?;
     let table = text.parse::<Table>().map_err(|error| {
         let before = &text.as_bytes()[..error.span().map_or(0, |span| span.start)];
         Cause::Syntax {
@@ -232,7 +232,7 @@ mod tests {
     fn added(text: &str, words: &[&str]) -> Result<Vec<String>, String> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a.toml");
-        fs::write(&file, text).unwrap();
+        std::fs::write(&file, text).unwrap();
         let mut arguments = Vec::from_iter(words.iter().map(OsString::from));
         arguments.insert(1, format!("-config={}", file.display()).into());
         let given = normalise(arguments, &CommandLine::command()).unwrap();

@@ -5,13 +5,15 @@ use std::time::Duration;
 use wallaby_http::encoding::duration;
 
 /// The reason the value of a duration flag is invalid.
-#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[derive(Debug, PartialEq, thiserror::Error)]
 pub(crate) enum DurationError {
     #[error("`{text}` is not a duration such as {examples}")]
     Malformed {
         text: String,
         examples: &'static str,
     },
+    #[error("`{0}m` could mean months or minutes; write {days}d or 0h{0}m", days = .0 * 30.0)]
+    Ambiguous(f64),
     /// The wording is rqlite's.
     #[error("must be greater than 0 if given")]
     Negative,
@@ -50,6 +52,16 @@ pub(crate) fn parse_long_duration(text: &str) -> Result<Duration, DurationError>
     }
     let rest = duration::parse(rest).filter(|_| !text.contains('-'));
     Ok(total + rest.ok_or_else(malformed)?)
+}
+
+/// Like [`parse_long_duration`], for a period that may well be months. Taking `6m` for minutes
+/// would expire what was meant to be kept.
+pub(crate) fn parse_retention(text: &str) -> Result<Duration, DurationError> {
+    let duration = parse_long_duration(text)?;
+    match text.strip_suffix('m').and_then(|count| count.parse().ok()) {
+        Some(count) => Err(DurationError::Ambiguous(count)),
+        None => Ok(duration),
+    }
 }
 
 /// The value of a size flag is invalid.

@@ -1,7 +1,6 @@
 //! Validates the HTTP flags, and loads the files that they name into the server's options.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +55,7 @@ pub(crate) enum HttpFileError {
     Tls(#[from] TlsError),
     /// The TLS files for the OpenTelemetry collector are unusable.
     #[error(transparent)]
-    OtlpTls(#[from] wallaby_transport::ClientTlsError),
+    OtlpTls(#[from] wallaby_tls::ClientTlsError),
     #[error("--auth: {0}")]
     Users(#[from] UsersError),
 }
@@ -170,10 +169,9 @@ impl HttpConfig {
 
     fn password(&self, username: &str) -> Result<String, HttpFileError> {
         if let Some(file) = &self.join_as_password_file {
-            let mut text = String::new();
             let read = File::open(file)
-                .and_then(|open| open.take(PASSWORD_BYTES_MAX).read_to_string(&mut text));
-            read.map_err(|source| HttpFileError::PasswordFile {
+                .and_then(|open| wallaby_text::read_limited(open, PASSWORD_BYTES_MAX));
+            let text = read.map_err(|source| HttpFileError::PasswordFile {
                 file: file.clone(),
                 source,
             })?;

@@ -14,10 +14,12 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wallaby_host::HostConfig;
+use wallaby_http_client::{Client, Options};
 use wallaby_replica::has_joined;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult};
 use wallaby_runtime::tasks::blocking::blocking;
+use wallaby_tls::ClientTls;
 
 /// No `--join` target could be resolved to a Raft address. Holds each target with its error.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -33,7 +35,7 @@ enum LookupError {
     #[error(transparent)]
     Http(#[from] Box<ureq::Error>),
     #[error(transparent)]
-    Tls(#[from] wallaby_transport::ClientTlsError),
+    Tls(#[from] wallaby_tls::ClientTlsError),
     #[error("the node advertises {0}, as this node does; set --raft-adv-addr on both")]
     OwnAddress(String),
     #[error("unexpected response {0}")]
@@ -172,17 +174,23 @@ impl fmt::Debug for UrlDiscovery {
 
 /// Reads the target's Raft address from its `/status` endpoint.
 fn lookup(target: &str, options: &Targets) -> Result<String, LookupError> {
-    let tls = wallaby_client::Tls::new("--http-ca-cert", options.ca_file.as_deref())?;
-    let config = ureq::Agent::config_builder()
-        .timeout_global(Some(options.interval))
-        .build();
-    let url = format!("{target}/status?key=cluster");
-    let mut request = tls.agent(config).get(url);
+    let tls = ClientTls::trusting("--http-ca-cert", options.ca_file.as_deref());
+    let timeout = Options {
+        total_timeout: Some(options.interval),
+        follows_redirects: true,
+        ..Options::default()
+    };
+    let client = Client::new(tls, timeout)?;
+    let mut request = ureq::http::Request::get(format!("{target}/status?key=cluster"));
     if let Some(credentials) = &options.credentials {
         let plain = format!("{}:{}", credentials.username, credentials.password);
         request = request.header("Authorization", format!("Basic {}", STANDARD.encode(plain)));
     }
-    let mut response = request.call().map_err(Box::new)?;
+    let request = request.body(()).map_err(|error| Box::new(error.into()))?;
+    let mut response = client.run(request).map_err(Box::new)?;
+    if !response.status().is_success() {
+        return Err(Box::new(ureq::Error::StatusCode(response.status().as_u16())).into());
+    }
     let cluster: serde_json::Value = response.body_mut().read_json().map_err(Box::new)?;
     cluster["addr"]
         .as_str()

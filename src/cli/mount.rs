@@ -284,7 +284,7 @@ fn cluster_config(
 }
 
 fn read_user(file: &Path, flags: &mut ClusterFlags) -> io::Result<()> {
-    let user = Some(fs::read_to_string(file)?).filter(|user| user.contains(':'));
+    let user = Some(wallaby_text::read(file)?).filter(|user| user.contains(':'));
     flags.user = Some(user.ok_or(io::Error::other("it must have NAME:PASSWORD"))?);
     flags.token = None;
     Ok(())

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use wallaby_http::OtlpOptions;
-use wallaby_transport::ClientTls;
+use wallaby_tls::ClientTls;
 
 use crate::cli::address::check_host_port;
 use crate::cli::config_error::ConfigError;

@@ -25,7 +25,7 @@ impl FileError {
 
 /// The content of a file, or `None` if it does not exist.
 pub(crate) fn read(file: &Path) -> Result<Option<String>, FileError> {
-    match fs::read_to_string(file) {
+    match wallaby_text::read(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some).map_err(FileError::of(file)),
     }

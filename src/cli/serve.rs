@@ -264,10 +264,7 @@ fn check_files(config: &ServeConfig) -> Result<(), ServeError> {
     if let Some(file) = &config.host.cluster_key {
         wallaby_transport::ClusterKey::read(file).map_err(wallaby_runtime::error::Error::from)?;
     }
-    config.stores.check_parameters()?;
-    if let Some(file) = &config.stores.archive_key {
-        wallaby_archive::ArchiveKey::read(file)?;
-    }
+    crate::cli::stores::check(&config.stores)?;
     if !config.extensions.is_empty() {
         let what = "cannot create a temporary directory for the extensions";
         let dir = tempfile::tempdir().map_err(|source| ServeError::System { what, source })?;

@@ -11,7 +11,7 @@ use wallaby_ops::{ArchiveOptions, AutoBackupOptions};
 use crate::cli::backup_config::{self, RestoreFrom};
 use crate::cli::backup_settings::OFF;
 use crate::cli::config_error::ConfigError;
-use crate::cli::flag_values::{parse_long_duration, parse_size};
+use crate::cli::flag_values::{parse_long_duration, parse_retention, parse_size};
 
 /// The archive, automatic backups and automatic restore.
 #[derive(clap::Args)]
@@ -22,7 +22,7 @@ pub(crate) struct StoreFlags {
     #[arg(long, value_name = "URL")]
     archive: Option<String>,
     /// Retention: the minimum length of the recovery window.
-    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_long_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_retention)]
     archive_keep: Duration,
     /// Interval between incremental uploads of changed pages to the archive. A restore replays at
     /// most this much of the log.

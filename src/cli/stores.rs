@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use tokio::runtime::Handle;
-use wallaby_archive::{ArchiveKey, BackupStore, Relay, Store, redact};
+use wallaby_archive::{ArchiveKey, BackupAddress, BackupStore, Relay, Store, redact};
 use wallaby_host::HostConfig;
 use wallaby_ops::{
     ArchiveOptions, Archiver, AutoBackupOptions, BackgroundThread, DatabaseOperations,
@@ -54,6 +54,8 @@ impl Stores {
         let key = key.transpose()?;
         let store = config.archive.as_deref().map(Store::create).transpose()?;
         let store = store.map(|store| store.with_key(key).with_limit(config.archive_rate));
+        // A node that has data starts nevertheless, and its check `archive` fails.
+        store.iter().filter(|_| !has_data).try_for_each(check_key)?;
         let archive = store.clone().map(|store| (store, config.archive_options));
         let current = move || Some(backup_config::backup(&config.backup_file).ok()?.address);
         let backup = config.backup.map(|config| {
@@ -77,9 +79,15 @@ impl Stores {
         let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
         let mut restore_config = config.restore;
         restore_config.is_done |= !is_pending && has_data;
+        let backup = backup.transpose()?;
+        log_access("--archive", archive.as_ref().and_then(|it| it.0.access()));
+        log_access(
+            "--auto-backup",
+            backup.as_ref().and_then(|it| it.0.access()),
+        );
         Ok(Self {
             archive,
-            backup: backup.transpose()?,
+            backup,
             restore: restorer.open(&restore_config)?,
             restore_config,
             restorer,
@@ -143,6 +151,48 @@ impl Stores {
             .node
             .get_or_init(|| (database.clone(), Handle::current()));
         (archiver, backup)
+    }
+}
+
+/// Fails where a start would, without changing a store, and logs how each bucket is reached.
+///
+/// # Errors
+///
+/// A URL or a key file is invalid, or contradicts the environment.
+pub(crate) fn check(config: &StoreConfig) -> Result<(), wallaby_archive::Error> {
+    config.check_parameters()?;
+    let key = config.archive_key.as_deref().map(ArchiveKey::read);
+    let key = key.transpose()?;
+    if let Some(url) = &config.archive {
+        match Store::open(url) {
+            // The start creates the directory.
+            Err(wallaby_archive::Error::File { .. }) => {}
+            store => {
+                let store = store?.with_key(key);
+                log_access("--archive", store.access());
+                check_key(&store)?;
+            }
+        }
+    }
+    let backup = config.backup.as_ref().map(|options| &options.address);
+    if let Some(address @ BackupAddress::S3 { .. }) = backup {
+        let store = BackupStore::open(address, || None)?;
+        log_access("--auto-backup", store.access());
+    }
+    Ok(())
+}
+
+/// Rejects a key that a new archive would not accept. The health checks report any other failure.
+fn check_key(store: &Store) -> Result<(), wallaby_archive::Error> {
+    match store.settled_key() {
+        Err(error @ wallaby_archive::Error::NoIdentity) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn log_access(flag: &str, access: Option<&str>) {
+    if let Some(access) = access {
+        tracing::info!("{flag} uses {access}");
     }
 }
 
@@ -242,7 +292,7 @@ pub(crate) fn source(
     };
     let backup_store = BackupStore::open(&address, || None)?;
     // Starting an empty cluster instead requires an explicit `continue_on_failure`.
-    match backup_store.get().map(drop) {
+    match backup_store.get("").map(drop) {
         Err(error) if continue_on_failure => {
             tracing::warn!(
                 %error,

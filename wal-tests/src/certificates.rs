@@ -151,7 +151,7 @@ impl CertificateAuthority {
         protocols: &[&str],
         identity: Option<&CertificatePair>,
     ) -> Arc<ClientConfig> {
-        let provider = wallaby_transport::crypto_provider();
+        let provider = wallaby_tls::crypto_provider();
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
             .expect("unsupported TLS versions")
@@ -180,7 +180,7 @@ impl CertificateAuthority {
     /// If certificate generation fails.
     #[must_use]
     pub fn server(&self) -> Arc<ServerConfig> {
-        let provider = wallaby_transport::crypto_provider();
+        let provider = wallaby_tls::crypto_provider();
         let roots = Arc::new(self.roots());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
         let (chain, key) = self.issue("server").parsed();

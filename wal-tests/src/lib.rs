@@ -38,6 +38,7 @@ pub mod raw_socket;
 pub mod recorder;
 pub mod replies;
 pub mod s3;
+pub mod s3_imitation;
 pub mod scratch;
 pub mod seaweed;
 pub mod seed;

@@ -59,7 +59,7 @@ impl Seaweed {
         let proxy = Nginx::start_with(cluster, |address| {
             format!(
                 "server {{ listen {address}; client_max_body_size 0;
-                   set $upload $request_method$http_x_amz_checksum_sha256;
+                   set $upload $request_method$http_content_md5$http_x_amz_checksum_sha256;
                    if ($upload = PUT) {{ return 400 '<Error><Code>InvalidRequest</Code></Error>'; }}
                    if ($http_authorization ~ 'Credential=([a-z]+)') {{ set $key $1; }}
                    if (-f {dir}/revoked-$key) {{

@@ -43,7 +43,9 @@ use tenants::Tenants;
 use transactions::TransactionClients;
 
 pub use clients::Counters;
-pub use drill::{Disaster, Drill, HostFault, Init, LastingFault, Load, Mistake, Promise};
+pub use drill::{
+    DataMistake, Disaster, Drill, HostFault, Init, LastingFault, Load, Mistake, Promise,
+};
 pub use fault::Fault;
 pub use mounts::{MountProgram, MountVerdict};
 pub use nemesis::InjectedFaults;

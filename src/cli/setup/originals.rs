@@ -1,6 +1,5 @@
 //! The files at the top of the directory: the keys, the users, and the configuration of clients.
 
-use std::fs;
 use std::path::Path;
 
 use serde_json::json;
@@ -94,7 +93,7 @@ fn read_or_create(
         None if is_in_use => return Err(SetupError::Lost(file.to_owned())),
         None => create()?,
     }
-    Ok(fs::read_to_string(file).map_err(FileError::of(file))?)
+    Ok(wallaby_text::read(file).map_err(FileError::of(file))?)
 }
 
 /// Writes the users `file` after the passwords, so that none can be lost. Returns `app:PASSWORD`.

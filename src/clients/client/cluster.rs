@@ -14,15 +14,16 @@ use std::time::{Duration, Instant};
 use indicatif::ProgressBar;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use ureq::Body;
 use ureq::http::{Method, Response, StatusCode};
-use ureq::{Agent, Body};
+use wallaby_http_client::{Client, Options};
+use wallaby_tls::ClientTls;
 
 use crate::address;
 use crate::cluster_flags::ClusterFlags;
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
 use crate::error::{ClientError, UsageError};
 use crate::request::{self, Content, Request};
-use crate::tls::Tls;
 
 /// A blocking client for one cluster.
 pub struct Cluster {
@@ -78,7 +79,8 @@ impl Cluster {
         flags: &ClusterFlags,
         database: Option<&str>,
     ) -> Result<Self, ClientError> {
-        let tls = Tls::new("--ca-cert", flags.ca_cert.as_deref()).map_err(UsageError::CaFile)?;
+        let tls = ClientTls::trusting("--ca-cert", flags.ca_cert.as_deref());
+        let client = Client::new(tls, options(None)).map_err(UsageError::CaFile)?;
         let (mut nodes, authorization) = flags.nodes_and_authorization()?;
         let mut headers = Vec::from_iter(authorization.map(|value| ("authorization", value)));
         // A release without named databases ignores the header, and rejects the path.
@@ -93,7 +95,7 @@ impl Cluster {
             }
         }
         Ok(Self {
-            connection: Connection::new(config(None), tls, headers),
+            connection: Connection::new(client, headers),
             nodes: RefCell::new(nodes),
         })
     }
@@ -122,7 +124,7 @@ impl Cluster {
     /// Gives up on a response of which nothing arrives for `timeout`.
     pub(crate) fn with_read_timeout(self, timeout: Duration) -> Self {
         Self {
-            connection: self.connection.with_config(config(Some(timeout))),
+            connection: self.connection.with_options(options(Some(timeout))),
             ..self
         }
     }
@@ -422,12 +424,13 @@ impl Cluster {
     }
 }
 
-fn config(read_timeout: Option<Duration>) -> ureq::config::Config {
-    Agent::config_builder()
-        .http_status_as_error(false)
-        .timeout_connect(Some(CONNECT_TIMEOUT))
-        .timeout_per_read(read_timeout)
-        .build()
+fn options(read_timeout: Option<Duration>) -> Options {
+    Options {
+        connect_timeout: Some(CONNECT_TIMEOUT),
+        read_timeout,
+        follows_redirects: true,
+        ..Options::default()
+    }
 }
 
 fn parse_json(response: NodeResponse<String>) -> Result<NodeResponse<Value>, ClientError> {

@@ -3,7 +3,6 @@
 //! ureq blocks, so each request runs on its own thread. The caller waits for that thread, and gives
 //! up if the user presses Ctrl-C or the node stops responding.
 
-use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,20 +10,17 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ureq::config::Config;
 use ureq::http::{Method, Response, StatusCode};
-use ureq::{Agent, Body, Timeout};
+use ureq::{Body, Timeout};
+use wallaby_http_client::{Client, NotTls, Options};
 
 use crate::address;
 use crate::error::{ClientError, ConnectionError};
 use crate::request::{self, Content, Request};
-use crate::tls::Tls;
 
 /// A pool of HTTP connections to the nodes.
 pub(crate) struct Connection {
-    config: Config,
-    tls: Tls,
-    agent: RefCell<Agent>,
+    client: Client,
     /// Sent with every request.
     headers: Vec<(&'static str, String)>,
     /// Set by Ctrl-C to cancel the active request.
@@ -48,11 +44,9 @@ pub(crate) enum Attempt<T> {
 }
 
 impl Connection {
-    pub(crate) fn new(config: Config, tls: Tls, headers: Vec<(&'static str, String)>) -> Self {
+    pub(crate) fn new(client: Client, headers: Vec<(&'static str, String)>) -> Self {
         Self {
-            agent: RefCell::new(tls.agent(config.clone())),
-            config,
-            tls,
+            client,
             headers,
             cancel_flag: Arc::default(),
         }
@@ -68,18 +62,22 @@ impl Connection {
         headers.retain(|(name, _)| *name != "x-namespace");
         Self {
             cancel_flag: Arc::clone(&self.cancel_flag),
-            ..Self::new(self.config.clone(), self.tls.clone(), headers)
+            ..Self::new(self.new_pool(), headers)
         }
     }
 
     /// A new pool with the same headers, and a cancel flag of its own.
     pub(crate) fn detached(&self) -> Self {
-        Self::new(self.config.clone(), self.tls.clone(), self.headers.clone())
+        Self::new(self.new_pool(), self.headers.clone())
     }
 
     /// A new pool with the same headers, and other settings.
-    pub(crate) fn with_config(self, config: Config) -> Self {
-        Self::new(config, self.tls, self.headers)
+    pub(crate) fn with_options(self, options: Options) -> Self {
+        Self::new(self.client.with_options(options), self.headers)
+    }
+
+    fn new_pool(&self) -> Client {
+        self.client.with_options(self.client.options())
     }
 
     /// The flag that cancels the active request when set.
@@ -167,11 +165,11 @@ impl Connection {
     {
         let node = node.to_owned();
         let request = request.clone();
-        let agent = self.agent.borrow().clone();
+        let client = self.client.clone();
         let headers = self.headers.clone();
         let (done, result) = mpsc::channel();
         thread::spawn(move || {
-            let attempt = match request.send(&agent, &node, &headers) {
+            let attempt = match request.send(&client, &node, &headers) {
                 Ok(response) if response.status().is_success() => match read(response) {
                     Ok(content) => Attempt::Success(content),
                     Err(error) => Attempt::Interrupted(ConnectionError::Http(error.into())),
@@ -200,8 +198,7 @@ impl Connection {
 
     /// Closes all connections, which also unblocks the threads that wait on them.
     pub(crate) fn close_all(&self) {
-        let agent = self.tls.agent(self.config.clone());
-        self.agent.replace(agent).shutdown();
+        self.client.close_all();
     }
 }
 
@@ -227,7 +224,7 @@ fn classify<T>(error: ureq::Error) -> Attempt<T> {
             _ => ConnectionError::Certificate(error.into()),
         })
     } else if let ureq::Error::Other(inner) = &error
-        && matches!(inner.downcast_ref(), Some(ConnectionError::NotTls))
+        && inner.is::<NotTls>()
     {
         Attempt::NotSent(ConnectionError::NotTls)
     } else if is_connect_error(&error) {
@@ -252,6 +249,7 @@ fn is_connect_error(error: &ureq::Error) -> bool {
     match error {
         ureq::Error::HostNotFound
         | ureq::Error::ConnectionFailed
+        | ureq::Error::ConnectProxyFailed(_)
         | ureq::Error::Timeout(Timeout::Connect | Timeout::Resolve) => true,
         ureq::Error::Io(error) => error.kind() == ErrorKind::ConnectionRefused,
         _ => false,

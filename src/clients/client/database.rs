@@ -232,7 +232,8 @@ fn delete(
     };
     let (done, consequence) = if purge {
         (
-            "purged. Its files and its archive are destroyed in the background",
+            "purged. Its files and its archive are destroyed in the background, and `wallaby \
+             status` warns if the store keeps them",
             "This cannot be undone.".to_owned(),
         )
     } else {

@@ -284,6 +284,12 @@ pub enum ConnectionError {
 /// An invalid flag, argument or input file.
 #[derive(Debug, thiserror::Error)]
 pub enum UsageError {
+    /// The lists of `--as` and `--tables` differ in length.
+    #[error("--as needs one new name for each name in --tables, in the same order")]
+    CopyCount,
+    /// The database already has objects with these names of `--as`.
+    #[error("--as overwrites nothing, and {0} exists; choose another name, or drop that first")]
+    CopyExists(String),
     /// Arguments that apply only to an archive were given with this backup file.
     #[error(
         "{0} is a backup file, but the other arguments apply to an archive; to restore the \
@@ -370,7 +376,7 @@ pub enum UsageError {
     MissingTimeline,
     /// The CA file is unreadable, or contains no usable certificate.
     #[error(transparent)]
-    CaFile(wallaby_transport::ClientTlsError),
+    CaFile(wallaby_tls::ClientTlsError),
     /// This user was given without a password, and the prompt failed.
     #[error(
         "cannot ask for the password of {0} without a terminal; set WALLABY_USER={0}:PASSWORD and \

@@ -10,10 +10,10 @@ use wallaby_archive::SourceFile;
 use wallaby_wal::{ClusterId, Settings};
 
 use crate::address::{percent_encode, split_database};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, NodeResponse};
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
-use crate::extraction;
+use crate::extraction::{self, Extracted};
 use crate::output::{print_json, print_line};
 use crate::{switch, transfer};
 
@@ -74,7 +74,9 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
         let error = UsageError::WouldOverwrite(existing).into();
         return Err(with_missing_database(error, &flags.cluster));
     }
-    print_json(&load(&cluster, file, tables, flags.replace, None, None)?);
+    let extracted = tables.map_or(Ok(None), |names| extraction::extract(file, names, None))?;
+    let sent = extracted.as_ref().map_or(&**file, Extracted::path);
+    print_json(&load(&cluster, (file, sent), tables, flags.replace, None)?);
     Ok(())
 }
 
@@ -119,11 +121,11 @@ pub(crate) fn with_missing_database(error: ClientError, flags: &ClusterFlags) ->
     error
 }
 
-/// Describes what a load of these tables, or of a whole database, would overwrite.
-pub(crate) fn existing(
+/// The names of the tables, views and indexes that the database has: all, or those in `tables`.
+pub(crate) fn existing_names(
     cluster: &Cluster,
     tables: Option<&[String]>,
-) -> Result<Option<String>, ClientError> {
+) -> Result<Vec<String>, ClientError> {
     let sql = "SELECT name FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND type != 'trigger'";
     let response = cluster.json(&format!("/db/query?q={}", percent_encode(sql)))?;
     let result = &response["results"][0];
@@ -139,6 +141,15 @@ pub(crate) fn existing(
                 .any(|table| table.trim().eq_ignore_ascii_case(name))
         });
     }
+    Ok(names.into_iter().map(str::to_owned).collect())
+}
+
+/// Describes what a load of these tables, or of a whole database, would overwrite.
+pub(crate) fn existing(
+    cluster: &Cluster,
+    tables: Option<&[String]>,
+) -> Result<Option<String>, ClientError> {
+    let names = existing_names(cluster, tables)?;
     let node = cluster.node();
     // The name of a table lets the operator notice a forgotten --database.
     Ok(names.first().map(|first| match tables {
@@ -147,21 +158,17 @@ pub(crate) fn existing(
     }))
 }
 
-/// Uploads a file to `/db/load`, prints the cluster's notices, and returns the outcome as JSON.
+/// Uploads `sent`, which is `file` or was extracted from it, to `/db/load`. Prints the cluster's
+/// notices, and returns the outcome as JSON.
 pub(crate) fn load(
     cluster: &Cluster,
-    file: &Path,
+    (file, sent): (&Path, &Path),
     tables: Option<&[String]>,
     replace: bool,
     archived: Option<&Settings>,
-    scratch: Option<&Path>,
 ) -> Result<Value, ClientError> {
-    let directory = tables.map_or(Ok(None), |names| extraction::extract(file, names, scratch))?;
-    let extracted = directory
-        .as_ref()
-        .map(|it| it.path().join(extraction::FILE));
     // The leader checks again, because tables may be created during the upload.
-    let mut query = format!("?replace={replace}");
+    let mut query = format!("?raft_index&replace={replace}");
     if let Some(tables) = tables {
         query = format!("{query}&tables={}", percent_encode(&tables.join(",")));
     } else if let Some(archived) = archived {
@@ -176,8 +183,8 @@ pub(crate) fn load(
         }
     }
     let is_additive = !replace && tables.is_none();
-    let sent = extracted.as_deref().unwrap_or(file);
-    let (node, notices) = upload(cluster, &format!("/db/load{query}"), sent, is_additive)?;
+    let (response, notices) = upload(cluster, &format!("/db/load{query}"), sent, is_additive)?;
+    let node = response.node;
     let file = file.display();
     let console = match split_database(&node) {
         (node, Some(name)) => format!("{node}/console/?database={name}"),
@@ -190,16 +197,22 @@ pub(crate) fn load(
     };
     print_line(format!("Loaded {loaded}. Browse the data at {console}"));
     let tables: Option<Vec<_>> = tables.map(|list| list.iter().map(|name| name.trim()).collect());
-    Ok(json!({ "file": file.to_string(), "node": node, "tables": tables, "notices": notices }))
+    Ok(json!({
+        "file": file.to_string(),
+        "node": node,
+        "tables": tables,
+        "notices": notices,
+        "index": response.content["raft_index"],
+    }))
 }
 
-/// Sends a file to `path`, and prints the cluster's notices. Returns the node and the notices.
+/// Sends a file to `path`, and prints the cluster's notices. Returns the response and the notices.
 pub(crate) fn upload(
     cluster: &Cluster,
     path: &str,
     file: &Path,
     is_additive: bool,
-) -> Result<(String, Value), ClientError> {
+) -> Result<(NodeResponse<Value>, Value), ClientError> {
     let bytes = fs::metadata(file).map_err(ClientError::file(file))?.len();
     let bar = transfer::bar(Some(bytes));
     let response =
@@ -225,7 +238,8 @@ pub(crate) fn upload(
         .flatten();
     let notices: Vec<_> = rows.filter_map(|row| row[0].as_str()).collect();
     notices.iter().for_each(print_line);
-    Ok((response.node, json!(notices)))
+    let notices = json!(notices);
+    Ok((response, notices))
 }
 
 /// Rejects a file that is not a regular file, is empty, or has an unusable WAL or journal.
@@ -269,4 +283,4 @@ pub fn is_sqlite(file: &Path) -> Result<bool, ClientError> {
 
 const SQLITE_EXISTS_ERROR: &str = "already exists";
 const MAGIC: &[u8] = b"SQLite format 3\0";
-const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+pub(crate) const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];

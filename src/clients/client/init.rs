@@ -1,12 +1,13 @@
 //! `wallaby init`: starts a cluster of waiting nodes, empty or from an archive or a backup.
 
 use std::path::PathBuf;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use serde_json::{Value, json};
 use ureq::http::{Method, StatusCode};
 use wallaby_api::init::{ArchiveSummary, InitRequest, InitResponse, Outcome, Purpose, Source};
+use wallaby_archive::ArchiveKey;
 
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
@@ -92,8 +93,12 @@ impl InitFlags {
             None if self.recover => (Purpose::Recover, self.url.clone()),
             None => return Ok(None),
         };
-        let read = |file: &PathBuf| fs::read_to_string(file).map_err(ClientError::file(file));
-        let key = self.source_key.as_ref().map(read).transpose()?;
+        let key = self
+            .source_key
+            .as_deref()
+            .map(ArchiveKey::read)
+            .transpose()?;
+        let key = key.map(|key| Vec::from_iter(key.identities()).join("\n"));
         Ok(Some(Source {
             purpose,
             location,

@@ -1,15 +1,15 @@
 //! `wallaby ping`: a liveness probe for containers, which have neither curl nor a password.
 
 use serde_json::json;
-use ureq::Agent;
 use ureq::http::Method;
+use wallaby_http_client::{Client, Options};
+use wallaby_tls::ClientTls;
 
 use crate::address;
 use crate::connection::{Attempt, CONNECT_TIMEOUT, Connection};
 use crate::error::{ClientError, ConnectionError, UsageError};
 use crate::output::report;
 use crate::request::{Content, Request};
-use crate::tls::Tls;
 
 /// The flags of `wallaby ping`.
 #[derive(clap::Args)]
@@ -32,12 +32,13 @@ pub struct PingFlags {
 pub fn run(flags: &PingFlags) -> Result<(), ClientError> {
     let (node, _) = address::parse_host(flags.host.split(',').next().unwrap_or_default())?;
     // Docker passes its own HTTP_PROXY to containers, and the proxy's response would prove nothing.
-    let config = Agent::config_builder()
-        .proxy(None)
-        .http_status_as_error(false)
-        .timeout_connect(Some(CONNECT_TIMEOUT));
-    let tls = Tls::new("--ca-cert", None).map_err(UsageError::CaFile)?;
-    let connection = Connection::new(config.build(), tls, Vec::new());
+    let options = Options {
+        connect_timeout: Some(CONNECT_TIMEOUT),
+        is_direct: true,
+        ..Options::default()
+    };
+    let client = Client::new(ClientTls::default(), options).map_err(UsageError::CaFile)?;
+    let connection = Connection::new(client, Vec::new());
     // No node asks for a login with this method, so none logs a rejected one.
     let request = Request::new(Method::OPTIONS, "/", Content::Empty)?;
     if let Attempt::NotSent(error) | Attempt::Interrupted(error) =

@@ -12,8 +12,7 @@ const COMMANDS: [&str; 4] = ["archive", "recover", "restore", "verify"];
 
 /// Adds the connection flags of this process's command line to the commands in `remedy`.
 pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
-    let words = Vec::from_iter(std::env::args_os().map(|word| word.display().to_string()));
-    let connection = connection(flags, &words);
+    let connection = typed_connection(flags);
     // The environment or a file of flags may name a database that the remedy does not mean.
     let has_preset = flags.database.is_some();
     let parts = remedy::split(remedy).into_iter().map(|part| {
@@ -29,6 +28,12 @@ pub(crate) fn with_connection(remedy: &str, flags: &ClusterFlags) -> String {
         }
     });
     Vec::from_iter(parts).join("`")
+}
+
+/// The connection flags of this process's command line, each after a space.
+pub(crate) fn typed_connection(flags: &ClusterFlags) -> String {
+    let words = Vec::from_iter(std::env::args_os().map(|word| word.display().to_string()));
+    connection(flags, &words)
 }
 
 /// The flags that are among `words`, without a password. The environment needs no repeating.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use serde_json::Value;
+use ureq::Body;
 use ureq::http::header::{CONTENT_TYPE, EXPECT};
 use ureq::http::{self, Method, Response};
-use ureq::{Agent, Body};
 use wallaby_archive::SourceFile;
+use wallaby_http_client::Client;
 
 use crate::error::ClientError;
 
@@ -128,7 +129,7 @@ impl Request {
     /// Sends the request to one node. Blocks until the response headers arrive.
     pub(crate) fn send(
         self,
-        agent: &Agent,
+        client: &Client,
         node: &str,
         headers: &[(&str, String)],
     ) -> Result<Response<Body>, ureq::Error> {
@@ -143,10 +144,10 @@ impl Request {
             request = request.header("Idempotency-Key", &self.id);
         }
         match self.content {
-            Content::Empty => agent.run(request.body(())?),
+            Content::Empty => client.run(request.body(())?),
             Content::Json(text) => {
                 let request = request.header(CONTENT_TYPE, "application/json");
-                agent.run(request.body(text.as_bytes())?)
+                client.run(request.body(text.as_bytes())?)
             }
             Content::File(path, bar) => {
                 bar.set_position(0);
@@ -159,7 +160,7 @@ impl Request {
                     .header(EXPECT, "100-continue");
                 let file = bar.wrap_read(FileBody { file, path });
                 let request = request.header(CONTENT_TYPE, "application/octet-stream");
-                agent.run(request.body(ureq::SendBody::from_owned_reader(file))?)
+                client.run(request.body(ureq::SendBody::from_owned_reader(file))?)
             }
         }
     }

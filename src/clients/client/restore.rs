@@ -20,6 +20,8 @@ use crate::error::{ClientError, UsageError};
 use crate::escape::escape_line;
 use crate::output::{print_json, print_line, warn};
 use crate::prompt::confirm;
+use crate::remedy::typed_connection;
+use crate::repair::Repair;
 use crate::transfer::await_load;
 use crate::{database, import};
 
@@ -54,6 +56,14 @@ pub struct RestoreOptions {
     /// running cluster. Other tables are not changed.
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with_all = ["to", "list"])]
     pub tables: Option<Vec<String>>,
+    /// Restore the tables beside the live ones, under these new names, and change nothing else.
+    #[arg(
+        long = "as",
+        value_name = "LIST",
+        value_delimiter = ',',
+        requires = "tables"
+    )]
+    pub copies: Option<Vec<String>>,
     /// Whether foreign keys are enforced.
     #[command(flatten)]
     pub foreign_keys: import::ForeignKeysFlag,
@@ -71,6 +81,29 @@ pub struct RestoreOptions {
 impl RestoreOptions {
     fn output(&self) -> Option<&Path> {
         self.output.as_deref().or(self.to.as_deref())
+    }
+
+    /// The checked restore of `--tables`, if that is given.
+    fn repair<'a>(
+        &'a self,
+        cluster: &'a Cluster,
+        connection: &'a ClusterFlags,
+    ) -> Result<Option<Repair<'a>>, ClientError> {
+        let repair = self.tables.as_deref().map(|tables| Repair {
+            cluster,
+            connection,
+            tables,
+            copies: self.copies.as_deref(),
+            is_confirmed: self.yes,
+            scratch: self.point.scratch.as_deref(),
+        });
+        repair.iter().try_for_each(Repair::check)?;
+        Ok(repair)
+    }
+
+    /// Whether something may be overwritten without a question.
+    fn overwrites_unasked(&self) -> bool {
+        self.yes && self.copies.is_none()
     }
 
     /// Whether the leader can do the restore by itself, from its own archive.
@@ -144,7 +177,7 @@ fn restore(
     }
     let (mut cluster, tables) = (connect(connection, database)?, flags.tables.as_deref());
     flags.foreign_keys.apply(&mut cluster);
-    if flags.yes {
+    if flags.overwrites_unasked() {
         import::guard_default(&mut cluster, connection, tables)?;
     }
     if let Some(url) = url.filter(|_| flags.point.source.cluster_name.is_none()) {
@@ -152,16 +185,20 @@ fn restore(
         let default = Cluster::for_database(connection, Some("default"))?;
         check_name(url, &default)?;
     }
-    // A person is asked after the download, which shows the state. A script would only fail then.
-    if !flags.yes && !io::stdin().is_terminal() {
-        confirm_overwrite(&cluster, tables)?;
+    let repair = flags.repair(&cluster, connection)?;
+    // A person is asked after the download, which shows the state. A script would only fail then,
+    // but it does get the counts of a repair.
+    if !flags.yes && repair.is_none() && !io::stdin().is_terminal() {
+        confirm_overwrite(&cluster)?;
     }
     let directory = flags.point.scratch_dir()?;
     let file = directory.path().join("restored.db");
     let restored = restore_to_file(&tree, timeline, target, &file)?;
     let archived = tree.with_origin(restored.settings);
-    let scratch = Some(directory.path());
-    let mut loaded = load_backup(&cluster, &file, tables, flags.yes, Some(&archived), scratch);
+    let mut loaded = match repair {
+        Some(repair) => repair.run(&file),
+        None => load_backup(&cluster, &file, flags.yes, Some(&archived)),
+    };
     if let Err(ClientError::NoSuchTable { origin, .. }) = &mut loaded {
         let name = database.unwrap_or("default");
         *origin = format!("the archived state of database {name:?}");
@@ -191,11 +228,13 @@ fn restore_backup(
     }
     let (mut cluster, tables) = (Cluster::new(connection)?, flags.tables.as_deref());
     flags.foreign_keys.apply(&mut cluster);
-    if flags.yes {
+    if flags.overwrites_unasked() {
         import::guard_default(&mut cluster, connection, tables)?;
     }
-    let scratch = flags.point.scratch.as_deref();
-    load_backup(&cluster, Path::new(file), tables, flags.yes, None, scratch)
+    match flags.repair(&cluster, connection)? {
+        Some(repair) => repair.run(Path::new(file)),
+        None => load_backup(&cluster, Path::new(file), flags.yes, None),
+    }
 }
 
 /// Has the leader restore the database from its archive, and prints how to undo that.
@@ -228,7 +267,8 @@ fn restore_in_place(
     let position = escape_line(&restored.undo.position);
     print_line(format_args!(
         "Restored database {name}. To undo that, run:\nwallaby database restore {name} --position \
-         {position}"
+         {position}{}",
+        typed_connection(connection)
     ));
     Ok(reply)
 }
@@ -362,19 +402,17 @@ fn list(
 pub(crate) fn load_backup(
     cluster: &Cluster,
     file: &Path,
-    tables: Option<&[String]>,
     is_confirmed: bool,
     archived: Option<&Settings>,
-    scratch: Option<&Path>,
 ) -> Result<Value, ClientError> {
     import::check(file)?;
-    let replace = is_confirmed || confirm_overwrite(cluster, tables)?;
-    import::load(cluster, file, tables, replace, archived, scratch)
+    let replace = is_confirmed || confirm_overwrite(cluster)?;
+    import::load(cluster, (file, file), None, replace, archived)
 }
 
 /// Returns whether a load would overwrite data, and fails unless the user agrees to that.
-fn confirm_overwrite(cluster: &Cluster, tables: Option<&[String]>) -> Result<bool, ClientError> {
-    let existing = match import::existing(cluster, tables) {
+fn confirm_overwrite(cluster: &Cluster) -> Result<bool, ClientError> {
+    let existing = match import::existing(cluster, None) {
         // A cluster that awaits --auto-restore rejects queries, but accepts a load.
         Err(error) if error.is_error_response() => Some(format!("any existing data ({error})")),
         result => result?,

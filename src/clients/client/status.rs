@@ -655,8 +655,10 @@ fn archive(archive: &Archive, database: Option<&str>) -> String {
         (Some(0), Some(age)) => format!("{age} ago"),
         (Some(count), Some(age)) => format!("{age} ago; databases not yet verified: {count}"),
     };
+    let access = archive.access.as_deref().map(escape_line);
+    let access = access.map_or_else(String::new, |access| format!("Store: {access}\n"));
     format!(
-        "Archive: {}{}\nRecovery window of {database}: {window}\n\
+        "Archive: {}{}\n{access}Recovery window of {database}: {window}\n\
          Oldest unarchived commit: {age}\nOldest verification: {verified}",
         escape_line(&archive.url),
         timeline.unwrap_or_default(),

@@ -19,9 +19,10 @@ use crate::table::table;
 pub struct TopFlags {
     #[command(flatten)]
     cluster: ClusterFlags,
-    /// Column to sort by.
+    /// Column to sort by. With `last`, the most recent writes come first.
     #[arg(long, value_name = "COLUMN", default_value = "total",
-        value_parser = ["total", "calls", "mean", "p99", "rows", "errors", "scans", "lock"])]
+        value_parser = ["total", "calls", "mean", "p99", "rows", "errors", "scans", "lock",
+            "last"])]
     sort: String,
     /// Number of statements to show.
     #[arg(long, value_name = "N", default_value = "20",
@@ -149,13 +150,22 @@ fn render(statistics: &Statistics, shows_database: bool, width: usize) -> Vec<St
     lines.collect()
 }
 
-/// What the statement has cost concurrent transactions. Few statements have any of these counts.
+/// What the statement has cost concurrent transactions, and its last write.
 fn remarks(statement: &Statement) -> Vec<String> {
     let conflicts = Some(statement.conflicts).filter(|count| *count > 0);
     let conflicts = conflicts.map(|count| format!(" [conflicts: {count}]"));
     let fallbacks = statement.fallbacks.iter();
     let fallbacks = fallbacks.map(|(reason, count)| format!(" [locked for {reason}: {count}]"));
-    conflicts.into_iter().chain(fallbacks).collect()
+    let last_write = statement.last_write.iter().map(|write| {
+        let user = write.user.as_ref().map(|user| format!(" by {user}"));
+        let (time, index) = (&write.time, write.raft_index);
+        format!(
+            " [last write {time}{}, index {index}]",
+            user.unwrap_or_default()
+        )
+    });
+    let remarks = conflicts.into_iter().chain(fallbacks);
+    remarks.chain(last_write).collect()
 }
 
 /// Omits the middle of a long statement, because its table and conditions are at the end.

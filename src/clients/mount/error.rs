@@ -146,7 +146,7 @@ pub enum MountError {
     Copy(BoxError),
     /// The CA file is unusable.
     #[error(transparent)]
-    Tls(#[from] wallaby_transport::ClientTlsError),
+    Tls(#[from] wallaby_tls::ClientTlsError),
     /// The node with this URL cannot be used with this configuration.
     #[error("cannot use {0}: {1}")]
     Node(String, BoxError),

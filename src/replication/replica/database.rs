@@ -273,6 +273,27 @@ impl Database {
         ))
     }
 
+    /// Counts the rows that loading the tables of `options` would add, change and remove.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidInput` if the load would be rejected for its data, and otherwise as a read.
+    pub fn compare_tables(
+        &self,
+        upload: Upload,
+        options: LoadOptions,
+        timeout: Duration,
+        caller: Option<Credentials>,
+    ) -> BoxFuture<'_, Result<Vec<wallaby_sql::TableDifference>, RequestError>> {
+        Box::pin(async move {
+            let live = backup::pin_image(&self.slot, caller, timeout);
+            let loads = &self.slot.replica()?.loads;
+            loads
+                .compare(&Arc::new(upload), &options, live, timeout)
+                .await
+        })
+    }
+
     /// Opens a feed.
     ///
     /// # Errors

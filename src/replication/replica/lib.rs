@@ -53,6 +53,7 @@ mod transactions;
 pub use database::Database;
 pub use database::admin::{Admin, SingleNodeError};
 pub use database::archiving::{AppliedState, Archiving, Deltas};
+pub use database::backup::free_pages::blank_free_pages;
 pub use database::backup::{Backup, BackupFormat, BackupRequest};
 pub use database::feed::ChangeFeed;
 pub use database::group::Group;

@@ -33,6 +33,7 @@ use wallaby_consensus::Consensus;
 use wallaby_consensus::group::RaftGroup;
 use wallaby_consensus::members::quorum_space::QuorumSpace;
 use wallaby_consensus::peers::wire;
+use wallaby_pages::DatabaseImage;
 use wallaby_raft_log::LeaderId;
 use wallaby_runtime::auth::client;
 use wallaby_runtime::config::DatabaseConfig;
@@ -42,8 +43,12 @@ use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LeaderError, LoadOptions, RequestError, SqlResponse};
 use wallaby_runtime::tasks::blocking::{blocking, isolated};
 use wallaby_runtime::tasks::timers::{Timer, Timers};
-use wallaby_sql::{CancelToken, Program, RequestKind, StatementResult, Value};
-use wallaby_store::data_dir::upload::{Upload, failed};
+use wallaby_sql::{
+    CancelToken, Import, ImportContent, Program, RequestKind, Script, StatementResult,
+    TableDifference, Value,
+};
+use wallaby_store::data_dir::scratch::Scratch;
+use wallaby_store::data_dir::upload::{Content, Upload, failed};
 use wallaby_store::disk::space::{DiskSpace, reserve};
 use wallaby_store::open::Store;
 use wallaby_store::reply_cache::{CacheLookup, ReplyCache};
@@ -137,7 +142,7 @@ impl Loads {
         }
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let Ok(permit) = permit else {
-            let reason = "another load is in progress; retry later".to_owned();
+            let reason = IN_PROGRESS.to_owned();
             return Err(LeaderError::Rejected(RequestError::Busy(reason)));
         };
         Ok((leader, permit))
@@ -202,6 +207,46 @@ impl Loads {
         Ok(served(reply, raft_index, http_addr))
     }
 
+    /// Counts what loading `options.tables` would change in `live`. Any node can do that.
+    pub(crate) async fn compare(
+        &self,
+        upload: &Arc<Upload>,
+        options: &LoadOptions,
+        live: impl Future<Output = Result<impl DatabaseImage + Send + 'static, RequestError>>,
+        timeout: Duration,
+    ) -> Result<Vec<TableDifference>, RequestError> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned();
+        let permit = permit.map_err(|_| RequestError::Busy(IN_PROGRESS.to_owned()))?;
+        let cancel_token = client::cancel_token();
+        let _cancel_on_drop = cancel_token.drop_guard();
+        let preparing = self.prepare(permit, upload, options, None, &cancel_token, timeout);
+        let (
+            Prepared::Import(Import {
+                content: ImportContent::Tables(tables),
+                ..
+            }),
+            source,
+            _,
+        ) = preparing.await?
+        else {
+            let reason = "`dry_run` needs the parameter `tables`".to_owned();
+            return Err(RequestError::InvalidInput(reason));
+        };
+        // Pinned only now, because it holds up checkpoints.
+        let live = live.await?;
+        let compare = move || {
+            let unused = Scratch::name(source.upload.dir()).map_err(|error| failed(&error))?;
+            let differences = tables.compare(Arc::new(live), unused.path());
+            drop(source);
+            differences.map_err(|error| RequestError::Failed(error.to_string()))
+        };
+        let tenant = self.tenant.clone();
+        let comparing = isolated(tenant, cancel_token.clone(), "comparing tables", compare);
+        let late = |_| RequestError::Failed(format!("the comparison took more than {timeout:?}"));
+        let compared = tokio::time::timeout(timeout, comparing).await;
+        compared.map_err(late)?.flatten()
+    }
+
     async fn prepare(
         &self,
         permit: OwnedSemaphorePermit,
@@ -217,13 +262,29 @@ impl Loads {
         let time_max = cancel_token
             .time_limit()
             .map_or(timeout, |limit| timeout.min(limit + allowance));
+        let (mut options, mut is_empty) = (options.clone(), false);
+        let replaces = options.replace == Some(true);
+        let partial = if replaces && options.tables.is_empty() {
+            partial_tables(upload).await?
+        } else {
+            None
+        };
+        // A load that replaces the database must not wait for a schema that never ends.
+        if !replaces || partial.is_some() {
+            is_empty = self.is_empty(deadline).await;
+        }
+        if let Some(tables) = partial {
+            is_empty
+                .then_some(())
+                .ok_or_else(|| partial_dump(&tables))?;
+            options.replace = Some(false);
+        }
         let preparation = Preparation {
             upload: Arc::clone(upload),
-            options: options.clone(),
+            options,
             archived,
             foreign_keys: self.settings.enforces_foreign_keys(),
-            // A load that replaces the database must not wait for a schema that never ends.
-            is_empty: options.replace != Some(true) && self.is_empty(deadline).await,
+            is_empty,
             page_bytes: self.watches.db_stats.borrow().page_size,
             bytes_max: self
                 .options
@@ -352,6 +413,23 @@ impl Loads {
     }
 }
 
+/// The tables of an upload that is a partial dump.
+async fn partial_tables(upload: &Arc<Upload>) -> Result<Option<String>, RequestError> {
+    if upload.content()? != Content::Script {
+        return Ok(None);
+    }
+    let upload = Arc::clone(upload);
+    Ok(blocking(move || Script::partial_tables(upload.path())).await)
+}
+
+fn partial_dump(tables: &str) -> RequestError {
+    RequestError::InvalidInput(format!(
+        "this is a partial dump, so replacing the database with it would drop all other tables; \
+         nothing was changed. To replace only its tables, pass --tables {} (over HTTP: `tables`)",
+        wallaby_api::remedy::quote(tables)
+    ))
+}
+
 /// Sends the whole upload and finishes the stream.
 async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerError> {
     let mut sent = 0;
@@ -375,6 +453,7 @@ async fn send(mut writer: FrameWriter, upload: &Arc<Upload>) -> Result<(), PeerE
     Ok(())
 }
 
+const IN_PROGRESS: &str = "another load is in progress; retry later";
 /// A transfer that makes no progress for this long is aborted.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -101,6 +101,8 @@ pub struct RepairStatus {
 pub struct ArchiveStatus {
     /// The archive's URL, without credentials.
     pub url: String,
+    /// For S3, the endpoint, the region and the source of the credentials.
+    pub access: Option<String>,
     /// The timeline that this node writes to while it leads.
     pub timeline: Option<u32>,
     /// The earliest and latest point in time that can be restored. Set on the leader.

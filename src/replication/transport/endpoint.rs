@@ -21,7 +21,6 @@ use super::hello::DialerRole;
 use super::limits;
 use super::misdirected::MisdirectedDial;
 use super::peer_identity::PeerIdentity;
-use super::pem::Validity;
 use super::rejection_log::RejectionLog;
 use super::reload::CertificateReloader;
 use super::server::{self, Handler};
@@ -30,6 +29,7 @@ use super::stream_header::{GroupId, PeerReplica, StreamHeader};
 use super::tls::{BoxError, Security, Tls};
 use super::trust::{Side, Trust, chain_of};
 use super::version::VersionRange;
+use wallaby_tls::pem::Validity;
 
 /// Options for [`Endpoint::bind`].
 #[derive(Clone, Debug)]

@@ -13,7 +13,7 @@
 
 use std::fmt;
 use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
@@ -123,10 +123,8 @@ impl ClusterKey {
             let path = path.display();
             tracing::warn!(%path, "other users can access the cluster key; set its mode to 0600");
         }
-        let mut text = String::new();
-        file.take(FILE_BYTES_MAX)
-            .read_to_string(&mut text)
-            .map_err(|error| failed(&error))?;
+        let text = wallaby_text::read_limited(file, FILE_BYTES_MAX);
+        let text = text.map_err(|error| failed(&error))?;
         Self::decode(&text).map_err(|reason| TransportError::InvalidKeyFile {
             file: path.to_owned(),
             reason,

@@ -8,11 +8,10 @@
 //! | `alert`, `rejection_log` | messages for TLS alerts; rate-limited log of rejected peers |
 //! | `key` | the cluster key, its text form and key derivation |
 //! | `certificate` | the cluster CA and node certificates |
-//! | `pki`, `pem` | certificates supplied by the operator, and PEM files |
+//! | `pki` | certificates supplied by the operator |
 //! | `own_certificate` | checks that peers would accept this node's certificate |
 //! | `reload`, `file_watcher` | reloading certificate files when they change |
-//! | `tls`, `verifiers`, `trust` | TLS settings for each [`Security`] mode; peer verification |
-//! | `client_tls` | TLS settings for services outside the cluster |
+//! | `tls`, `trust` | TLS settings for each [`Security`] mode; peer verification |
 //! | `frame` | the frame format |
 //! | `stream` | reading and writing frames on a QUIC stream |
 //! | `hello` | the handshake on the first stream of each connection |
@@ -38,7 +37,6 @@
 mod alert;
 mod certificate;
 mod client;
-mod client_tls;
 mod congestion;
 mod dial;
 mod endpoint;
@@ -51,7 +49,6 @@ mod limits;
 mod misdirected;
 mod own_certificate;
 mod peer_identity;
-pub mod pem;
 mod pki;
 mod rejection_log;
 mod reload;
@@ -61,11 +58,9 @@ mod stream;
 mod stream_header;
 mod tls;
 mod trust;
-mod verifiers;
 mod version;
 
 pub use client::Peer;
-pub use client_tls::{ClientTls, ClientTlsError};
 pub use endpoint::{Endpoint, EndpointOptions};
 pub use error::TransportError;
 pub use file_watcher::FileWatcher;
@@ -81,6 +76,5 @@ pub use server::Handler;
 pub use sockets::{BoxFuture, Resolver, Sockets, SystemSockets};
 pub use stream::{FrameReader, FrameWriter};
 pub use stream_header::{GroupId, PeerReplica, StreamHeader, StreamRejection};
-pub use tls::{Security, crypto_provider};
-pub use verifiers::CommonNameClientVerifier;
+pub use tls::Security;
 pub use version::{ProtocolVersion, VersionRange};

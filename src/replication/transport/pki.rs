@@ -18,11 +18,13 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::error::TransportError;
 use super::file_watcher::FileWatcher;
-use super::pem;
-use super::pem::Validity;
 use super::tls::TLS_VERSIONS;
 use super::trust::Trust;
-use super::verifiers::{CommonNameClientVerifier, CommonNameServerVerifier, NoServerVerification};
+use wallaby_tls::pem;
+use wallaby_tls::pem::Validity;
+use wallaby_tls::verifiers::{
+    CommonNameClientVerifier, CommonNameServerVerifier, NoServerVerification,
+};
 
 /// Certificate files and peer verification settings.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -68,7 +70,7 @@ impl CertificateOptions {
             Some(file) => {
                 pem::root_store(file).map_err(|error| failed("node-ca-cert", file, error))?
             }
-            None => system_root_store(),
+            None => wallaby_tls::system_root_store(),
         };
         Ok(Loaded {
             chain,
@@ -94,7 +96,7 @@ impl Loaded {
         let invalid_key_pair = |error: rustls::Error| TransportError::InvalidKeyPair {
             reason: error.to_string(),
         };
-        let provider = crate::tls::crypto_provider();
+        let provider = wallaby_tls::crypto_provider();
         let server_verifier = self.server_verifier(options, &provider)?;
         let client_verifier = if options.verify_client {
             Some(self.client_verifier(options, Arc::clone(&provider))?)
@@ -191,16 +193,4 @@ fn no_verifier(error: &impl std::fmt::Display) -> TransportError {
     TransportError::NoTrustedCa {
         reason: error.to_string(),
     }
-}
-
-/// Loads the operating system's root certificates, which are also rqlited's default.
-pub(crate) fn system_root_store() -> RootCertStore {
-    let found = rustls_native_certs::load_native_certs();
-    for error in found.errors {
-        tracing::warn!(%error, "cannot load some of the system's root certificates");
-    }
-    let mut roots = RootCertStore::empty();
-    // Some old system certificates are malformed. Skip them and use the rest.
-    roots.add_parsable_certificates(found.certs);
-    roots
 }

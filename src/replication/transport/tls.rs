@@ -13,7 +13,7 @@ use super::key;
 use super::key::ClusterKey;
 use super::pki::CertificateOptions;
 use super::trust::Trust;
-use super::verifiers::NoServerVerification;
+use wallaby_tls::verifiers::NoServerVerification;
 
 /// How peers are authenticated.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ impl Tls {
     }
 
     fn mutual(ca: &ClusterCa, node: u64, secret: [u8; 32]) -> Result<Self, BoxError> {
-        let provider = crypto_provider();
+        let provider = wallaby_tls::crypto_provider();
         let mut roots = RootCertStore::empty();
         roots.add(ca.certificate())?;
         let roots = Arc::new(roots);
@@ -85,7 +85,7 @@ impl Tls {
     }
 
     fn unverified(node: u64) -> Result<Self, BoxError> {
-        let provider = crypto_provider();
+        let provider = wallaby_tls::crypto_provider();
         let own = Identity::self_signed(node)?;
         let verifier = Arc::new(NoServerVerification(provider.clone()));
         let client = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -129,16 +129,6 @@ const fn reset_purpose(node: &[u8; 8]) -> [&[u8]; 2] {
 
 /// An error from any of the libraries involved. Only reported when a bind or reload fails.
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// The cryptography of every TLS connection.
-#[must_use]
-#[expect(
-    deprecated,
-    reason = "the alternative, with post-quantum key exchange, needs more than a C compiler"
-)]
-pub fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
 
 pub(super) const TLS_VERSIONS: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
 

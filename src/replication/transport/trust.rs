@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, InvalidDnsNameError, ServerName, UnixTim
 use rustls::server::danger::ClientCertVerifier;
 
 use super::alert;
-use super::pem::Validity;
+use wallaby_tls::pem::Validity;
 
 /// The reason a connected peer is no longer trusted.
 #[derive(Debug, thiserror::Error)]

@@ -128,7 +128,7 @@ impl Host {
 
     /// When the certificates for connections between nodes are valid.
     #[must_use]
-    pub fn certificates(&self) -> Vec<wallaby_transport::pem::Validity> {
+    pub fn certificates(&self) -> Vec<wallaby_tls::pem::Validity> {
         self.resources.endpoint.certificates()
     }
 

@@ -207,6 +207,9 @@ pub struct DatabaseRecord {
     pub(crate) is_purged: bool,
     /// Why the reconciler's last steps have failed.
     pub(crate) failure: Option<String>,
+    /// Why the archive of a purged database has not been removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) purge_failure: Option<String>,
     /// The version of the catalog that last changed the record.
     #[serde(skip)]
     pub(crate) version: i64,
@@ -267,6 +270,7 @@ impl DatabaseRecord {
             tombstones: Vec::new(),
             awaits_upload: false,
             is_purged: false,
+            purge_failure: None,
             failure: None,
             version: 0,
         }

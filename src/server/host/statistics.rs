@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,8 @@ pub enum StatisticsOrder {
     Scans,
     /// The time holding the write lock.
     Lock,
+    /// The time of the last call that has changed the database.
+    Last,
 }
 
 impl StatisticsOrder {
@@ -65,6 +68,10 @@ impl StatisticsOrder {
             Self::Errors => totals.errors,
             Self::Scans => totals.scan_steps,
             Self::Lock => totals.lock_ns,
+            Self::Last => totals.last_write.as_ref().map_or(0, |write| {
+                let since_epoch = write.time.duration_since(UNIX_EPOCH).unwrap_or_default();
+                u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
+            }),
         };
         Reverse((value, totals.total_ns))
     }

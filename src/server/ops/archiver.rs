@@ -40,6 +40,7 @@ use wallaby_replica::Database;
 /// Starts the archiver of the default database. Requires a Tokio runtime.
 #[must_use]
 pub fn archive(database: &Database, store: Store, options: ArchiveOptions) -> Archiver {
+    database.archiving().set_access(store.access());
     let memory = database.config().memory;
     let policy = Policy {
         // With limits of its own, this archiver never waits for those of the named databases.

@@ -1,19 +1,22 @@
 //! `--auto-backup`: the leader periodically uploads a full backup if the database has changed. The
 //! configuration file has rqlite's format.
 //!
-//! A backup of other data is never destroyed (see `ownership`). Between backups every node probes
-//! the store, so that a failure is reported long before a backup is due.
+//! Earlier backups are kept (see `generations`), and a backup of other data is never destroyed (see
+//! `ownership`). Between backups every node probes the store, so that a failure is reported long
+//! before a backup is due. On a leader, the check is pending until the store has a backup.
 
+mod generations;
 pub(crate) mod ownership;
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::Handle;
-use wallaby_archive::{BackupAddress, BackupStore, ClusterName, StoredBackup};
+use wallaby_archive::{BackupAddress, BackupStore, ClusterName, StoredBackup, store_remedy};
 
 use super::background::{BackgroundThread, StopSignal};
 use super::idle_backoff::IdleBackoff;
+use generations::Slot;
 use ownership::{Decision, Label};
 use wallaby_replica::{BackupFormat, BackupRequest, Database};
 use wallaby_runtime::health::checks::{Check, Problem};
@@ -29,6 +32,8 @@ pub struct AutoBackupOptions {
     pub address: BackupAddress,
     /// The name that an existing backup must have to be replaced, unless it has none.
     pub cluster_name: Option<ClusterName>,
+    /// The number of earlier backups to keep, at most one for each day.
+    pub generations: u16,
     /// The time between backups.
     pub interval: Duration,
     /// Whether to compress backups with gzip.
@@ -65,6 +70,7 @@ pub fn back_up(
         is_scheduled: false,
         is_writable: false,
         had_conflict: false,
+        has_backup: false,
     };
     BackgroundThread::start("auto-backup", move |stop_signal| task.run(stop_signal))
 }
@@ -86,6 +92,8 @@ struct Task {
     is_writable: bool,
     /// Whether the backup at the configured path was seen to hold other data.
     had_conflict: bool,
+    /// Whether this leader knows that the store has a backup.
+    has_backup: bool,
 }
 
 impl Task {
@@ -103,9 +111,13 @@ impl Task {
             if !is_leader {
                 self.last_hash = None;
                 self.is_scheduled = false;
+                self.has_backup = false;
                 failed_upload = None;
             }
-            let is_due = self.is_scheduled && Instant::now() >= self.due;
+            // The first backup follows the first write at once.
+            let is_due = self.is_scheduled
+                && Instant::now() >= self.due
+                && (self.has_backup || !self.is_untouched().unwrap_or(false));
             let has_new_role = std::mem::replace(&mut was_leader, is_leader) != is_leader;
             pause = POLL_INTERVAL.min(interval);
             follower_pause = if is_leader {
@@ -130,8 +142,9 @@ impl Task {
             }
             let problem = result.map_or_else(Some, |conflict| failed_upload.clone().or(conflict));
             probes.finish(problem.is_none());
-            let problem = problem.or_else(|| self.uncovered().filter(|_| is_leader));
-            if is_leader {
+            let problem = (problem.or_else(|| self.misplaced()))
+                .or_else(|| self.uncovered().filter(|_| is_leader));
+            if is_leader && self.has_backup {
                 self.database.monitor().report(Check::AutoBackup, problem);
             } else {
                 self.database
@@ -156,6 +169,21 @@ impl Task {
         Ok(())
     }
 
+    fn is_untouched(&self) -> Result<bool, RequestError> {
+        let restoring = self.database.restoring();
+        self.runtime.block_on(restoring.is_untouched())
+    }
+
+    fn misplaced(&self) -> Option<Problem> {
+        let data_dir = &self.database.config().data_dir;
+        self.backup_store.is_within(data_dir).then(|| {
+            Problem::warning(
+                "the automatic backup is inside the data directory, and would be lost with it",
+                "Name a directory on other storage in the --auto-backup file, and restart the node.",
+            )
+        })
+    }
+
     /// Warns of named databases without any backup, unless `--archive off` accepts that.
     fn uncovered(&self) -> Option<Problem> {
         self.database.group().catalog()?;
@@ -177,6 +205,13 @@ impl Task {
         // After a slow probe, the backup may be the newer one of the next leader.
         if !is_leader || !self.database.is_leader() {
             return Ok(None);
+        }
+        if !self.options.is_timestamped {
+            // A backup that has disappeared is made again at once.
+            if self.has_backup && stored.is_none() && !self.had_conflict {
+                self.due = Instant::now();
+            }
+            self.has_backup = stored.is_some();
         }
         let (cluster, index, started_empty) = self.database.archiving().provenance()?;
         let label = Label {
@@ -243,10 +278,7 @@ impl Task {
         mut label: Label,
         takes_over: bool,
     ) -> Result<NodeCounter, AutoBackupError> {
-        if self
-            .runtime
-            .block_on(self.database.restoring().is_untouched())?
-        {
+        if self.is_untouched()? {
             return Ok(NodeCounter::UploadsSkipped);
         }
         let snapshot = self.runtime.block_on(self.database.snapshot_reader())?;
@@ -276,8 +308,13 @@ impl Task {
                 NodeCounter::UploadsKnown
             });
         }
-        if let Some(stored) = stored.filter(|_| takes_over) {
-            self.preserve(&stored, &label.cluster, &watchdog)?;
+        self.backup_store.remove_interrupted_uploads()?;
+        match stored {
+            Some(stored) if takes_over => self.preserve(&stored, &label.cluster, &watchdog)?,
+            Some(stored) if !is_stored && !is_timestamped => {
+                self.keep_generation(prefix, &stored, &watchdog)?;
+            }
+            _ => {}
         }
         if let Some(previous) = previous {
             label.supersede(previous);
@@ -301,12 +338,38 @@ impl Task {
             .put(prefix, text.as_deref(), bytes, |out| {
                 backup.write_to(&mut WatchedWriter { out, watchdog })
             })?;
+        self.has_backup = true;
         self.last_hash = Some(label.hash);
         prefix.clone_into(&mut self.last_prefix);
         Ok(NodeCounter::UploadsDone)
     }
 
-    /// Copies the backup at the configured path. It is streamed, because S3 copies at most 5 GB.
+    /// Copies the backup with this prefix to today's slot, unless that has been done today.
+    fn keep_generation(
+        &self,
+        prefix: &str,
+        stored: &StoredBackup,
+        watchdog: &Watchdog,
+    ) -> Result<(), wallaby_archive::Error> {
+        let Some(slot) = Slot::at(SystemTime::now(), self.options.generations) else {
+            return Ok(());
+        };
+        let into = slot.prefix(prefix);
+        let kept = self.backup_store.head(&into)?;
+        if kept.is_some_and(|kept| slot.is_taken_by(&kept)) {
+            return Ok(());
+        }
+        match self.copy((prefix, stored), &into, Some(&slot.label()), watchdog) {
+            // Waiting for an operator to bring it back would stop all backups.
+            Err(error @ wallaby_archive::Error::Cold(_)) => {
+                tracing::warn!(%error, "replacing an automatic backup without keeping a copy");
+                Ok(())
+            }
+            copied => copied,
+        }
+    }
+
+    /// Keeps the backup of other data at the configured path under another name.
     fn preserve(
         &self,
         stored: &StoredBackup,
@@ -317,17 +380,28 @@ impl Task {
             "before-{cluster}-{}",
             BackupStore::timestamp_prefix(stored.modified)
         );
-        let mut source = self.backup_store.get()?;
-        self.backup_store.put(&prefix, None, stored.bytes, |out| {
-            let copied = io::copy(&mut source, &mut WatchedWriter { out, watchdog })?;
-            let changed = || io::Error::other("the backup changed while it was being copied");
-            (copied == stored.bytes).then_some(()).ok_or_else(changed)
-        })?;
+        self.copy(("", stored), &prefix, None, watchdog)?;
         tracing::warn!(
             copy = self.backup_store.key(&prefix),
             "taking over the --auto-backup path; kept a copy of the existing backup"
         );
         Ok(())
+    }
+
+    /// Copies a backup to another prefix. It is streamed, because S3 copies at most 5 GB.
+    fn copy(
+        &self,
+        (from, stored): (&str, &StoredBackup),
+        into: &str,
+        label: Option<&str>,
+        watchdog: &Watchdog,
+    ) -> Result<(), wallaby_archive::Error> {
+        let mut source = self.backup_store.get(from)?;
+        self.backup_store.put(into, label, stored.bytes, |out| {
+            let copied = io::copy(&mut source, &mut WatchedWriter { out, watchdog })?;
+            let changed = || io::Error::other("the backup changed while it was being copied");
+            (copied == stored.bytes).then_some(()).ok_or_else(changed)
+        })
     }
 
     fn conflict(&self, reason: &str, prefix: &str) -> Problem {
@@ -344,10 +418,11 @@ impl Task {
     }
 
     fn failure(&self, error: &AutoBackupError) -> Problem {
-        let cause = self.options.address.redact(&error.to_string());
+        let failure = error.to_string();
+        let cause = self.options.address.redact(&failure);
         let remedy = match error {
             AutoBackupError::Node(_) => "Check this node's log and its free disk space.",
-            AutoBackupError::BackupStore(_) => STORE_REMEDY,
+            AutoBackupError::BackupStore(_) => store_remedy(&failure).unwrap_or(STORE_REMEDY),
         };
         Problem::critical(format!("Automatic backup is failing: {cause}."), remedy)
     }

@@ -168,7 +168,7 @@ impl Task {
             RestoreSource::File(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
             RestoreSource::BackupStore(store) => match store.file() {
                 Some(path) => (self.copy(SourceFile::open(path)?, &watchdog)?, None),
-                None => (self.copy(store.get()?, &watchdog)?, None),
+                None => (self.copy(store.get("")?, &watchdog)?, None),
             },
             RestoreSource::Archive(store) => {
                 if self.replaces_original {

@@ -1,5 +1,4 @@
-//! Expands environment variables in configuration text. As in rqlite, a variable that is not set
-//! expands to the empty string.
+//! Expands environment variables in configuration text.
 
 /// The forms of variable reference that a configuration accepts.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -13,13 +12,10 @@ pub enum Syntax {
 
 /// Replaces each variable reference in `text` with its value in the process environment.
 ///
-/// Calls `on_unset` with the name of each variable that is not set or is not valid UTF-8.
-pub fn expand(text: &str, syntax: Syntax, mut on_unset: impl FnMut(&str)) -> String {
+/// `unset` supplies the text for each variable that is not set or is not valid UTF-8.
+pub fn expand(text: &str, syntax: Syntax, unset: impl Fn(&str) -> String) -> String {
     expand_with(text, syntax, |name| {
-        std::env::var(name).unwrap_or_else(|_| {
-            on_unset(name);
-            String::new()
-        })
+        std::env::var(name).unwrap_or_else(|_| unset(name))
     })
 }
 

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -30,8 +30,6 @@ pub struct PeersFileError {
 enum PeersErrorKind {
     #[error(transparent)]
     Read(#[from] io::Error),
-    #[error("the file is larger than {BYTES_MAX} bytes")]
-    TooLarge,
     #[error("expected a JSON array such as {EXAMPLE}: {}", UnknownField::explain(.0))]
     Json(#[from] serde_json::Error),
     #[error("the file lists no nodes")]
@@ -78,13 +76,7 @@ pub fn read(data_dir: &Path) -> Result<Option<Recovery>, PeersFileError> {
 }
 
 fn read_members(file: &Path) -> Result<Vec<RecoveryMember>, PeersErrorKind> {
-    let mut text = String::new();
-    let mut limited = File::open(file)?.take(BYTES_MAX + 1);
-    limited.read_to_string(&mut text)?;
-    if text.len() as u64 > BYTES_MAX {
-        return Err(PeersErrorKind::TooLarge);
-    }
-    parse(&text)
+    parse(&wallaby_text::read_limited(File::open(file)?, BYTES_MAX)?)
 }
 
 fn parse(text: &str) -> Result<Vec<RecoveryMember>, PeersErrorKind> {

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use object_store::aws::AmazonS3;
 use object_store::path::Path;
 use percent_encoding::percent_decode_str;
 use url::Url;
@@ -10,6 +9,7 @@ use url::Url;
 use crate::error::Error;
 use crate::objects::ObjectClient;
 use crate::providers;
+use crate::s3::{S3Error, S3Location};
 
 /// The kind of store behind an archive URL.
 #[derive(Clone, Debug, serde::Deserialize, Eq, PartialEq, serde::Serialize)]
@@ -40,15 +40,16 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
     let bucket = format!("{}://{}", url.scheme(), url.host_str().unwrap_or_default());
     let (backend, objects) = match url.scheme() {
         "s3" => {
-            let endpoint =
-                endpoint(&url).map_err(|error| invalid(&format!("endpoint: {error}")))?;
-            (
-                Backend::S3,
-                s3(&url, bucket, endpoint).map(ObjectClient::cloud),
-            )
+            let unusable = |reason: S3Error| Error::Location {
+                location: redact(address),
+                reason: reason.to_string(),
+            };
+            let resolved = s3_location(&url).resolve().map_err(unusable)?;
+            let client = resolved.client(None, false).map_err(unusable)?;
+            (Backend::S3, Ok(ObjectClient::s3(client, &resolved)))
         }
         "gs" => {
-            let built = providers::gcs(|builder| builder.with_url(bucket));
+            let built = providers::gcs(None, |builder| builder.with_url(bucket));
             (Backend::Gcs, built.map(ObjectClient::cloud))
         }
         "az" => {
@@ -74,29 +75,16 @@ pub(crate) fn connect(address: &str) -> Result<(Backend, ObjectClient, Path), Er
     Ok((backend, objects.map_err(|error| invalid(&error))?, prefix))
 }
 
-fn s3(url: &Url, bucket: String, endpoint: Option<String>) -> object_store::Result<AmazonS3> {
-    let decode = |text| percent_decode_str(text).decode_utf8_lossy();
+fn s3_location(url: &Url) -> S3Location {
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
     let secret = url.password().map(decode);
-    let key = secret.map(|secret| providers::access_key(&decode(url.username()), &secret));
-    providers::s3(key, None, |mut builder| {
-        if let Some(endpoint) = endpoint {
-            let is_plain = endpoint.starts_with("http:");
-            builder = builder.with_allow_http(is_plain).with_endpoint(endpoint);
-        }
-        if let Some(region) = parameter(url, "region") {
-            builder = builder.with_region(region);
-        }
-        builder.with_url(bucket)
-    })
-}
-
-fn endpoint(url: &Url) -> Result<Option<String>, url::ParseError> {
-    // S3 requests are signed, so a password here would only leak into error messages.
-    match parameter(url, "endpoint").map(|endpoint| without_user(&endpoint)) {
-        Some(endpoint) if !Url::parse(&endpoint)?.has_host() => {
-            Err(url::ParseError::RelativeUrlWithoutBase)
-        }
-        endpoint => Ok(endpoint),
+    S3Location {
+        bucket: url.host_str().unwrap_or_default().to_owned(),
+        endpoint: parameter(url, "endpoint"),
+        region: parameter(url, "region"),
+        key: secret.map(|secret| (decode(url.username()), secret)),
+        is_path_style: Some(true),
+        encryption: None,
     }
 }
 
@@ -140,7 +128,7 @@ pub fn redact(address: &str) -> String {
     format!("{location}{separator}{}", kept.join("&"))
 }
 
-fn without_user(url: &str) -> String {
+pub(crate) fn without_user(url: &str) -> String {
     split_user(url).map_or_else(|| url.to_owned(), |(scheme, rest)| [scheme, rest].concat())
 }
 

@@ -5,18 +5,24 @@
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use chrono::{DateTime, Utc};
-use object_store::aws::{AmazonS3ConfigKey, AwsCredential};
+use http::HeaderValue;
+use object_store::aws::AwsCredential;
 use object_store::path::Path;
-use object_store::{Attribute, Attributes, GetOptions, GetResult, ObjectMeta, PutOptions};
+use object_store::{
+    Attribute, Attributes, GetOptions, GetResult, ObjectMeta, ObjectStoreExt as _, PutOptions,
+    PutPayload,
+};
 
 use crate::error::Error;
 use crate::multipart::MultipartWriter;
 use crate::objects::ObjectClient;
-use crate::providers::{self, KeySource};
-use crate::store::{Download, StoreRuntime};
+use crate::s3::{KeySource, S3Location};
+use crate::store::{Download, StoreRuntime, is_within};
+use crate::{providers, staging};
 
 /// The location of a backup. The fields follow rqlite's configuration files.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -36,23 +42,15 @@ pub enum BackupAddress {
         name: String,
         /// The path of a service account file. If empty, the default credentials are used.
         credentials_path: String,
+        /// The Cloud KMS key of new objects. If empty, the bucket's default applies.
+        kms_key_name: String,
     },
-    /// S3 or a compatible store. Empty settings come from the environment or the AWS profile.
+    /// S3 or a compatible store.
     S3 {
-        /// The URL of an S3-compatible store.
-        endpoint: String,
-        /// The region.
-        region: String,
-        /// The access key id.
-        access_key_id: String,
-        /// The secret access key.
-        secret_access_key: String,
-        /// The bucket.
-        bucket: String,
+        /// The bucket, and how to reach it.
+        location: S3Location,
         /// The object key.
         path: String,
-        /// Whether to put the bucket name in the URL path instead of the host name.
-        force_path_style: bool,
     },
 }
 
@@ -66,13 +64,10 @@ impl BackupAddress {
             .split_once("<Code>")
             .and_then(|(_, rest)| rest.split('<').next());
         let mut text = format!("{text}{}", code.unwrap_or_default());
-        if let Self::S3 {
-            access_key_id,
-            secret_access_key,
-            ..
-        } = self
+        if let Self::S3 { location, .. } = self
+            && let Some((id, secret)) = &location.key
         {
-            for secret in [secret_access_key, access_key_id] {
+            for secret in [secret, id] {
                 // Shorter ones would match ordinary words.
                 if secret.len() >= 8 {
                     text = text.replace(secret, "***");
@@ -85,15 +80,9 @@ impl BackupAddress {
     /// Separates the access key from the rest of the address.
     fn split_key(mut self) -> (Self, Option<AwsCredential>) {
         let mut key = None;
-        if let Self::S3 {
-            access_key_id: id,
-            secret_access_key: secret,
-            ..
-        } = &mut self
-        {
-            key = (!id.is_empty()).then(|| providers::access_key(id, secret));
-            id.clear();
-            secret.clear();
+        if let Self::S3 { location, .. } = &mut self {
+            key = location.access_key();
+            location.key = None;
         }
         (self, key)
     }
@@ -120,6 +109,12 @@ pub struct BackupStore {
     /// The backup in a directory, where the label is stored in a separate file.
     file: Option<PathBuf>,
     upload_bytes: usize,
+    /// If the configured key begins with a slash, the client that finds rqlite's backup there.
+    /// Wallaby stores its own without the slash.
+    with_slash: Option<ObjectClient>,
+    /// Set once the credentials are known to allow reading in the backup's directory.
+    may_read: OnceLock<()>,
+    opened_at: SystemTime,
 }
 
 impl BackupStore {
@@ -128,19 +123,18 @@ impl BackupStore {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::BackupStore`] if the address is invalid or the client cannot be created.
+    /// Returns [`Error::Location`] if the address is invalid or the client cannot be created.
     pub fn open(
         address: &BackupAddress,
         current: impl Fn() -> Option<BackupAddress> + Send + Sync + 'static,
     ) -> Result<Self, Error> {
-        let (location, key) = address.clone().split_key();
-        let rotated = Box::new(move || {
+        let (location, _) = address.clone().split_key();
+        let rotated: KeySource = Arc::new(move || {
             let (other, key) = current()?.split_key();
             key.filter(|_| other == location)
         });
         let runtime = StoreRuntime::new().map_err(|error| open_error(address, &error))?;
-        let connected = connect(address, key, rotated);
-        let (objects, path) = connected.map_err(|error| open_error(address, &error))?;
+        let (objects, with_slash, path) = connect(address, &rotated)?;
         Ok(Self {
             runtime,
             objects,
@@ -150,6 +144,9 @@ impl BackupStore {
                 _ => None,
             },
             upload_bytes: usize::MAX,
+            with_slash,
+            may_read: OnceLock::new(),
+            opened_at: SystemTime::now(),
         })
     }
 
@@ -166,6 +163,33 @@ impl BackupStore {
     #[must_use]
     pub fn file(&self) -> Option<&std::path::Path> {
         self.file.as_deref()
+    }
+
+    /// Whether the backup is below `dir` and on the same volume, so that it would be lost with it.
+    #[must_use]
+    pub fn is_within(&self, dir: &std::path::Path) -> bool {
+        let own = self.file().and_then(std::path::Path::parent);
+        own.is_some_and(|own| is_within(own, dir))
+    }
+
+    /// See [`Store::access`](crate::Store::access).
+    #[must_use]
+    pub fn access(&self) -> Option<&str> {
+        self.objects.access.as_deref()
+    }
+
+    /// Removes the files of interrupted uploads, if the backup is in a directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::File`] if the directory cannot be read, or a file cannot be removed.
+    pub fn remove_interrupted_uploads(&self) -> Result<(), Error> {
+        let Some(dir) = self.file().and_then(std::path::Path::parent) else {
+            return Ok(());
+        };
+        let name = self.path.filename().unwrap_or_default();
+        let removed = staging::remove_abandoned(dir, name, self.opened_at);
+        removed.map(drop).map_err(Error::file(dir))
     }
 
     /// The key of the backup whose file name has this prefix.
@@ -222,7 +246,7 @@ impl BackupStore {
         let path = self.prefixed(prefix);
         match self.runtime.block_on(self.objects.read_first_byte(&path)) {
             Ok(()) => Ok(true),
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(source) if self.means_missing(&source)? => Ok(false),
             Err(source) => match self.failed(source) {
                 Error::Cold(_) => Ok(false),
                 error => Err(error),
@@ -305,9 +329,29 @@ impl BackupStore {
             .objects
             .get_opts(path, GetOptions::new().with_head(is_head));
         match self.runtime.block_on(get) {
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(source) if self.means_missing(&source)? => Ok(None),
             found => found.map(Some).map_err(|source| self.failed(source)),
         }
+    }
+
+    /// Without `s3:ListBucket`, S3 responds with 403 for a missing object, as for one that may not
+    /// be read. The empty object `.NAME.probe` tells the two cases apart.
+    fn means_missing(&self, error: &object_store::Error) -> Result<bool, Error> {
+        let is_denied = matches!(error, object_store::Error::PermissionDenied { .. });
+        if is_denied && self.may_read.get().is_none() {
+            let path = self.sibling(".", ".probe");
+            let probe = async {
+                if self.objects.head(&path).await.is_err() {
+                    self.objects.put(&path, PutPayload::new()).await?;
+                    self.objects.head(&path).await?;
+                }
+                Ok(())
+            };
+            let probed = self.runtime.block_on(probe);
+            probed.map_err(|source| self.failed(source))?;
+            self.may_read.get_or_init(|| ());
+        }
+        Ok(is_denied || matches!(error, object_store::Error::NotFound { .. }))
     }
 
     fn prefixed(&self, prefix: &str) -> Path {
@@ -326,14 +370,19 @@ impl BackupStore {
         Path::parse(format!("{dir}{prefix}{name}{suffix}")).expect("affixes are plain ASCII")
     }
 
-    /// Starts a streaming download of the backup.
+    /// Starts a streaming download of the backup with this file name prefix.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Store`] if the backup does not exist or the request fails.
-    pub fn get(&self) -> Result<impl Read + '_, Error> {
-        let got = self.objects.get_opts(&self.path, GetOptions::default());
-        let got = self.runtime.block_on(got);
+    pub fn get(&self, prefix: &str) -> Result<impl Read + use<'_>, Error> {
+        use object_store::Error::{NotFound, PermissionDenied};
+        let path = self.prefixed(prefix);
+        let get = |objects: &ObjectClient| self.runtime.block_on(objects.get(&path));
+        let got = match (get(&self.objects), &self.with_slash) {
+            (Err(NotFound { .. } | PermissionDenied { .. }), Some(objects)) => get(objects),
+            (got, _) => got,
+        };
         let got = got.map_err(|source| self.failed(source))?;
         Ok(Download::new(&self.runtime, got))
     }
@@ -343,62 +392,54 @@ impl BackupStore {
     }
 }
 
-fn connect(
-    address: &BackupAddress,
-    key: Option<AwsCredential>,
-    rotated: KeySource,
-) -> object_store::Result<(ObjectClient, &str)> {
-    Ok(match address {
-        BackupAddress::Directory { dir, name } => (ObjectClient::directory(dir)?, name),
+/// Returns the client, the one for keys with a leading slash, and the backup's key.
+fn connect<'a>(
+    address: &'a BackupAddress,
+    rotated: &KeySource,
+) -> Result<(ObjectClient, Option<ObjectClient>, &'a str), Error> {
+    let failed = |error: &dyn std::fmt::Display| open_error(address, error);
+    match address {
+        BackupAddress::Directory { dir, name } => {
+            let objects = ObjectClient::directory(dir).map_err(|error| failed(&error))?;
+            Ok((objects, None, name))
+        }
         BackupAddress::Gcs {
             bucket,
             name,
             credentials_path,
+            kms_key_name,
         } => {
-            let store = providers::gcs(|mut builder| {
+            let key = HeaderValue::try_from(kms_key_name).map_err(|error| failed(&error))?;
+            let store = providers::gcs(Some(key).filter(|key| !key.is_empty()), |mut builder| {
                 if !credentials_path.is_empty() {
                     builder = builder.with_service_account_path(credentials_path);
                 }
                 builder.with_bucket_name(bucket)
             });
-            (ObjectClient::cloud(store?), name)
+            let store = store.map_err(|error| failed(&error))?;
+            Ok((ObjectClient::cloud(store), None, name))
         }
-        BackupAddress::S3 {
-            endpoint,
-            region,
-            bucket,
-            path,
-            force_path_style,
-            ..
-        } => {
-            let store = providers::s3(key, Some(rotated), |mut builder| {
-                if !endpoint.is_empty() {
-                    builder = builder
-                        .with_allow_http(endpoint.starts_with("http:"))
-                        .with_endpoint(endpoint);
-                }
-                if !region.is_empty() {
-                    builder = builder.with_region(region);
-                }
-                // Custom endpoints always use path-style requests.
-                let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-                let is_virtual = !force_path_style && endpoint.is_none();
-                builder
-                    .with_virtual_hosted_style_request(is_virtual)
-                    .with_bucket_name(bucket)
-            });
-            (ObjectClient::cloud(store?), path)
+        BackupAddress::S3 { location, path } => {
+            let resolved = location.resolve().map_err(|error| failed(&error))?;
+            let client = |has_slash| {
+                let client = resolved.client(Some(Arc::clone(rotated)), has_slash);
+                let client = client.map_err(|error| failed(&error))?;
+                Ok::<_, Error>(ObjectClient::s3(client, &resolved))
+            };
+            let with_slash = path.starts_with('/').then(|| client(true));
+            Ok((client(false)?, with_slash.transpose()?, path))
         }
-    })
+    }
 }
 
 fn open_error(address: &BackupAddress, reason: &dyn std::fmt::Display) -> Error {
-    Error::BackupStore(match address {
-        BackupAddress::Directory { dir, .. } => format!("{}: {reason}", dir.display()),
-        BackupAddress::Gcs { bucket, .. } | BackupAddress::S3 { bucket, .. } => {
-            format!("bucket {bucket:?}: {reason}")
-        }
-    })
+    let location = match address {
+        BackupAddress::Directory { dir, .. } => dir.display().to_string(),
+        BackupAddress::Gcs { bucket, .. } => format!("bucket {bucket:?}"),
+        BackupAddress::S3 { location, .. } => format!("bucket {:?}", location.bucket),
+    };
+    let reason = reason.to_string();
+    Error::Location { location, reason }
 }
 
 /// Identifies the file that a label was written for.

@@ -208,7 +208,7 @@ pub(crate) fn is_uuid(id: &str) -> bool {
     id.split('-').map(str::len).eq([8, 4, 4, 4, 12])
 }
 
-const FOLDER: &str = "databases";
+pub(crate) const FOLDER: &str = "databases";
 /// The folder in `timelines/` with an empty object for each rejected ID.
 const REJECTED: &str = "rejected";
 const LABEL_START: &str = "database ";

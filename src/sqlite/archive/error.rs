@@ -116,9 +116,20 @@ pub enum Error {
          --list` shows when each was written", .0.join("\n  ")
     )]
     ReusedName(Vec<String>),
-    /// The location of an automatic backup is invalid.
-    #[error("{0}")]
-    BackupStore(String),
+    /// The settings of a store are invalid, or contradict the environment.
+    #[error("{location}: {reason}")]
+    Location {
+        /// The redacted URL, the bucket or the directory.
+        location: String,
+        /// What is wrong, and what to do.
+        reason: String,
+    },
+    /// The key file has no age identity, and the archive has no object that needs the file.
+    #[error(
+        "--archive-key is no age identity, which a new archive needs; create one with `wallaby \
+         archive keygen FILE`, or save the output of `wallaby archive identity FILE` as the key"
+    )]
+    NoIdentity,
     /// A request to the store failed or timed out.
     #[error("{object}: {}", Vec::from_iter(source.to_string().split_whitespace()).join(" "))]
     Store {
@@ -133,6 +144,60 @@ pub enum Error {
 #[derive(Debug, thiserror::Error)]
 #[error("the store rejects conditional writes with status 501; set AWS_CONDITIONAL_PUT=disabled")]
 pub(crate) struct NoConditionalPut;
+
+/// The cause of an [`Error::Store`] that a retry would only repeat.
+#[derive(Debug, thiserror::Error)]
+#[error("the store has responded with {status}: {body}")]
+pub(crate) struct Permanent {
+    pub(crate) status: http::StatusCode,
+    pub(crate) body: String,
+}
+
+/// What an operator can do about a failure that quotes an error response of the store.
+#[must_use]
+pub fn store_remedy(failure: &str) -> Option<&'static str> {
+    let is_quoted = |codes: &str| codes.split(", ").any(|code| failure.contains(code));
+    let found = STORE_REMEDIES.iter().find(|(codes, _)| is_quoted(codes));
+    found.map(|(_, remedy)| *remedy)
+}
+
+/// By the error codes of S3, and the statuses of HTTP. The more specific ones come first.
+const STORE_REMEDIES: [(&str, &str); 8] = [
+    (
+        "InvalidAccessKeyId, SignatureDoesNotMatch, ExpiredToken, InvalidToken",
+        "The store rejects the credentials. Give the nodes a valid access key for this endpoint.",
+    ),
+    (
+        "RequestTimeTooSkewed",
+        "Correct this node's clock, which is too far from the store's.",
+    ),
+    (
+        "NoSuchBucket",
+        "Create the bucket, or correct its name and the endpoint.",
+    ),
+    (
+        "AuthorizationHeaderMalformed, InvalidRegion, 301 Moved",
+        "The bucket is in another region. Name that one, or none.",
+    ),
+    (
+        "<Code>KMS., kms:",
+        "Allow the nodes to use the KMS key: kms:GenerateDataKey and kms:Decrypt.",
+    ),
+    (
+        "AccessDenied, 403 Forbidden",
+        "Grant the permissions that `wallaby help archive` lists for this provider.",
+    ),
+    (
+        "NotImplemented, 501 Not Implemented",
+        "The store lacks a feature of S3 that the error names. Remove the setting that asks for \
+         it, such as AWS_CHECKSUM_ALGORITHM or server_side_encryption.",
+    ),
+    (
+        "400 Bad Request",
+        "The store will keep rejecting this request. Check the region, and the bucket's rules for \
+         encryption. With Object Lock, do not set AWS_REQUEST_CHECKSUM_CALCULATION.",
+    ),
+];
 
 /// Why a node could not relay a request.
 #[derive(Clone, Debug, Deserialize, Serialize, thiserror::Error)]
@@ -235,7 +300,7 @@ impl Error {
     }
 }
 
-fn has_cause<T: std::error::Error + 'static>(error: &dyn std::error::Error) -> bool {
+pub(crate) fn has_cause<T: std::error::Error + 'static>(error: &dyn std::error::Error) -> bool {
     std::iter::successors(error.source(), |error| error.source())
         .any(<dyn std::error::Error>::is::<T>)
 }

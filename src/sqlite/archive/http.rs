@@ -19,19 +19,19 @@ use object_store::client::{
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
-use ureq::Agent;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use wallaby_http_client::Options;
+use wallaby_tls::ClientTls;
 
 use crate::error::{ColdObject, NoConditionalPut};
 
-/// Creates the HTTP clients of an object store.
-#[derive(Debug)]
-pub(crate) struct UreqConnector(RootCerts);
+/// Creates the HTTP clients of an object store, and of the services that supply its credentials.
+#[derive(Clone, Debug)]
+pub(crate) struct UreqConnector(wallaby_http_client::Client);
 
 impl UreqConnector {
-    /// Reads the trusted CAs, once for all clients.
     pub(crate) fn new() -> Self {
-        Self(root_certificates())
+        let client = wallaby_http_client::Client::new(ClientTls::default(), Options::default());
+        Self(client.expect("the settings name no file"))
     }
 }
 
@@ -42,48 +42,28 @@ impl HttpConnector for UreqConnector {
         let is_metadata_service = options
             .get_config_value(&object_store::ClientConfigKey::ConnectTimeout)
             == Some("1s".to_owned());
-        #[expect(deprecated, reason = "ring is the only cryptography provider")]
-        let provider = rustls::crypto::ring::default_provider();
-        let tls = TlsConfig::builder()
-            .unversioned_rustls_crypto_provider(provider.into())
-            .root_certs(self.0.clone())
-            .build();
-        let config = Agent::config_builder()
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .timeout_connect(Some(if is_metadata_service {
+        // There is no overall timeout, because transferring an object can take hours.
+        let agent = self.0.with_options(Options {
+            connect_timeout: Some(if is_metadata_service {
                 METADATA_CONNECT_TIMEOUT
             } else {
                 TIMEOUT
-            }))
-            // There is no overall timeout, because transferring an object can take hours.
-            .timeout_per_read(Some(TIMEOUT))
-            .timeout_per_write(Some(TIMEOUT))
-            .tls_config(tls)
-            .build();
+            }),
+            read_timeout: Some(TIMEOUT),
+            write_timeout: Some(TIMEOUT),
+            is_direct: is_metadata_service,
+            ..Options::default()
+        });
         Ok(HttpClient::new(Client {
-            agent: config.into(),
+            agent,
             has_timed_out: AtomicBool::new(false),
         }))
     }
 }
 
-/// The system's trusted CAs, including private ones, or the bundled Web PKI roots if there are
-/// none.
-fn root_certificates() -> RootCerts {
-    let found = rustls_native_certs::load_native_certs().certs;
-    if found.is_empty() {
-        return RootCerts::WebPki;
-    }
-    let found = found
-        .iter()
-        .map(|der| Certificate::from_der(der).to_owned());
-    RootCerts::from(found)
-}
-
 #[derive(Debug)]
 struct Client {
-    agent: Agent,
+    agent: wallaby_http_client::Client,
     /// Whether the previous request timed out.
     has_timed_out: AtomicBool,
 }
@@ -126,7 +106,12 @@ impl HttpService for Client {
 }
 
 /// Sends a request and forwards the response in chunks, until the receiver is dropped.
-fn exchange(agent: &Agent, request: http::Request<Bytes>, head: HeadSender, chunks: &ChunkSender) {
+fn exchange(
+    agent: &wallaby_http_client::Client,
+    request: http::Request<Bytes>,
+    head: HeadSender,
+    chunks: &ChunkSender,
+) {
     let has_body = matches!(*request.method(), Method::POST | Method::PUT);
     let response = if has_body {
         agent.run(request.map(Vec::from))

@@ -17,7 +17,7 @@
 //!
 //! Invariants:
 //! * Objects are never overwritten, except empty ones, marks, labels, the origin and the cluster
-//!   name.
+//!   name. A record may be stored again with the same content.
 //! * The key of a log object depends only on its predecessor, and the object is created
 //!   conditionally. Of two writers that extend a timeline, exactly one succeeds, without a lease.
 //! * A writer stores an anchor or page file only for an index up to which the timeline's log equals
@@ -27,13 +27,16 @@
 //! This crate does not depend on a running cluster. The `ops` crate supplies the data to archive.
 
 mod address;
+mod aws_profile;
 mod backup_store;
 mod batch;
+mod bucket_http;
 mod cluster_name;
 mod databases;
 mod encryption;
 mod error;
 mod http;
+mod key_choice;
 pub mod log;
 pub mod ltx;
 mod mark;
@@ -50,7 +53,10 @@ mod restore;
 mod restored_file;
 mod retention;
 mod rotation;
+mod s3;
+mod small_objects;
 mod source_file;
+mod staging;
 mod state;
 mod store;
 mod tag;
@@ -69,7 +75,7 @@ pub use backup_store::{BackupAddress, BackupStore, StoredBackup};
 pub use batch::{BATCH_ENTRIES_MAX, Batch};
 pub use cluster_name::{ClusterName, InvalidClusterName};
 pub use encryption::ArchiveKey;
-pub use error::Error;
+pub use error::{Error, store_remedy};
 pub use mark::Mark;
 pub use name::{Folder, Name, TimelineId};
 pub use origin::Origin;
@@ -78,6 +84,7 @@ pub use page_set::PageSet;
 pub use relay::{Relay, RelayJob, RelayOperation, RelayTransport, RelayedArchive};
 pub use restore::{Restored, check_leftovers, restore};
 pub use retention::{Retention, expire};
+pub use s3::S3Location;
 pub use source_file::SourceFile;
 pub use state::State;
 pub use store::{RequestCounts, Store};

@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use object_store::aws::AmazonS3;
 use object_store::azure::MicrosoftAzure;
 use object_store::local::LocalFileSystem;
 use object_store::multipart::{MultipartStore, PartId};
@@ -22,12 +23,17 @@ use object_store::{
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::error::{Permanent, has_cause};
+use crate::s3::Resolved;
+
 /// A client for one bucket, container or directory.
 pub(crate) struct ObjectClient {
     store: Arc<dyn ObjectStore>,
     /// The same store, if it supports resending a part by its number.
     multipart: Option<Arc<dyn MultipartStore>>,
     upload_failure: UploadFailure,
+    /// The endpoint, the region and the source of the credentials, for S3.
+    pub(crate) access: Option<String>,
 }
 
 /// The last error of a request that an upload is still retrying.
@@ -37,35 +43,36 @@ impl ObjectClient {
     pub(crate) fn cloud(store: impl ObjectStore + MultipartStore) -> Self {
         let store = Arc::new(store);
         Self {
-            store: Arc::clone(&store) as _,
-            multipart: Some(store),
-            upload_failure: Arc::default(),
+            multipart: Some(Arc::clone(&store) as _),
+            ..Self::plain(store)
+        }
+    }
+
+    pub(crate) fn s3(store: AmazonS3, resolved: &Resolved) -> Self {
+        Self {
+            access: Some(resolved.to_string()),
+            ..Self::cloud(store)
         }
     }
 
     /// Azure uploads do not resume: with numbered parts, `object_store` omits the object metadata
     /// from which Litestream reads the timestamp.
     pub(crate) fn azure(store: MicrosoftAzure) -> Self {
-        Self {
-            store: Arc::new(store),
-            multipart: None,
-            upload_failure: Arc::default(),
-        }
+        Self::plain(store)
     }
 
     pub(crate) fn directory(path: &std::path::Path) -> Result<Self> {
-        Ok(Self {
-            store: Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)),
-            multipart: None,
-            upload_failure: Arc::default(),
-        })
+        let store = LocalFileSystem::new_with_prefix(path)?;
+        Ok(Self::plain(store.with_fsync(true)))
     }
 
-    pub(crate) fn relayed(store: impl ObjectStore) -> Self {
+    /// A client whose uploads do not resume.
+    pub(crate) fn plain(store: impl ObjectStore) -> Self {
         Self {
             store: Arc::new(store),
             multipart: None,
             upload_failure: Arc::default(),
+            access: None,
         }
     }
 
@@ -136,7 +143,9 @@ impl ResumableUpload {
         let mut failure;
         loop {
             match request().await {
-                Err(error @ Error::Generic { .. }) if started.elapsed() < timeout => {
+                Err(error @ Error::Generic { .. })
+                    if started.elapsed() < timeout && !has_cause::<Permanent>(&error) =>
+                {
                     failure = Arc::new(format!("{}: {error}", self.path));
                     *self.failure.lock().await = Arc::downgrade(&failure);
                 }

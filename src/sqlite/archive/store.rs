@@ -12,9 +12,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
-use object_store::{
-    GetResult, GetResultPayload, ObjectMeta, ObjectStoreExt as _, PutMode, PutPayload,
-};
+use object_store::{Attributes, GetResult, GetResultPayload, ObjectMeta, ObjectStoreExt as _};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Mutex;
 use url::Url;
@@ -51,7 +49,8 @@ pub(crate) struct Client {
     pub(crate) runtime: StoreRuntime,
     pub(crate) objects: ObjectClient,
     pub(crate) backend: Backend,
-    root: Path,
+    pub(crate) root: Path,
+    pub(crate) opened_at: SystemTime,
     /// When the rate limit allows the next byte of any page file.
     pub(crate) free_at: Mutex<Instant>,
     /// When the first request since the end of another one was sent.
@@ -78,7 +77,7 @@ fn directory_of(address: &str) -> Option<std::path::PathBuf> {
         .ok()
 }
 
-fn is_within(path: &std::path::Path, dir: &std::path::Path) -> bool {
+pub(crate) fn is_within(path: &std::path::Path, dir: &std::path::Path) -> bool {
     let locate =
         |path: &std::path::Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
     let both = locate(path).zip(locate(dir));
@@ -124,6 +123,7 @@ impl Store {
                 objects,
                 backend,
                 root: prefix.clone(),
+                opened_at: SystemTime::now(),
                 free_at: Mutex::new(Instant::now()),
                 silent_since: parking_lot::Mutex::default(),
                 listings: AtomicU64::new(0),
@@ -250,6 +250,12 @@ impl Store {
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
+    }
+
+    /// For S3, the endpoint, the region and the source of the credentials that are in effect.
+    #[must_use]
+    pub fn access(&self) -> Option<&str> {
+        self.client.objects.access.as_deref()
     }
 
     /// The requests since the archive was opened.
@@ -399,7 +405,7 @@ impl Store {
     /// [`Error::Store`] if the upload fails, and [`Error::File`] if encryption fails.
     pub fn put(&self, name: Name, bytes: &[u8]) -> Result<(), Error> {
         let path = self.path(name);
-        match self.create_at(&path, self.encrypt(&path, bytes)?) {
+        match self.create_with(&path, self.encrypt(&path, bytes)?, &Attributes::new()) {
             Err(Error::Exists(_)) if self.get(name).is_ok_and(|found| found == bytes) => Ok(()),
             result => result,
         }
@@ -407,7 +413,7 @@ impl Store {
 
     /// The content of an object as it is stored.
     pub(crate) fn encrypt(&self, path: &Path, bytes: &[u8]) -> Result<Vec<u8>, Error> {
-        let stored = self.key.as_ref().map_or_else(
+        let stored = self.settled_key()?.map_or_else(
             || Ok(bytes.to_owned()),
             |key| {
                 let mut writer = key.encrypt(Vec::with_capacity(bytes.len() * 65 / 64 + 4096))?;
@@ -440,50 +446,6 @@ impl Store {
             .chain(&listed.common_prefixes)
             .filter_map(Path::filename);
         Ok(names.map(str::to_owned).collect())
-    }
-
-    /// Downloads an object without decrypting it.
-    pub(crate) fn get_at(&self, path: &Path) -> Result<Bytes, Error> {
-        self.wait(path, self.fetch(path)?.bytes())
-    }
-
-    /// Creates an object without encrypting it, or fails with `Exists`.
-    pub(crate) fn create_at(&self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
-        // Some S3 implementations silently ignore the condition. There, this check narrows the race
-        // between two writers to one round trip.
-        if self.head_at(path)?.is_some() {
-            return Err(Error::Exists(self.display(path)));
-        }
-        let objects = &self.client.objects;
-        let payload = PutPayload::from(bytes);
-        let created = self.request(path, async {
-            match objects
-                .put_opts(path, payload.clone(), PutMode::Create.into())
-                .await
-            {
-                Err(object_store::Error::AlreadyExists { .. }) => Ok(None),
-                // The operator has set AWS_CONDITIONAL_PUT=disabled.
-                Err(object_store::Error::NotImplemented { .. }) => {
-                    objects.put(path, payload).await.map(Some)
-                }
-                result => result.map(Some),
-            }
-        })?;
-        created
-            .map(drop)
-            .ok_or_else(|| Error::Exists(self.display(path)))
-    }
-
-    /// Creates or overwrites an object without encrypting it. A locked object may already have the
-    /// content.
-    pub(crate) fn replace_at(&self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
-        let bytes = Bytes::from(bytes);
-        let put = self.client.objects.put(path, bytes.clone().into());
-        let is_stored = || self.get_at(path).is_ok_and(|found| found == bytes);
-        match self.request(path, put) {
-            Err(error) if error.is_denied() && is_stored() => Ok(()),
-            result => result.map(drop),
-        }
     }
 
     pub(crate) fn remove_at(&self, paths: Vec<Path>) -> Result<(), Error> {
@@ -528,7 +490,7 @@ impl Store {
         self.wait(path, request)
     }
 
-    fn wait<T>(
+    pub(crate) fn wait<T>(
         &self,
         path: &Path,
         request: impl Future<Output = object_store::Result<T>>,

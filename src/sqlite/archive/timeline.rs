@@ -18,7 +18,7 @@ use crate::batch::Batch;
 use crate::encryption::decrypt;
 use crate::error::Error;
 use crate::log::{self, Head};
-use crate::name::{Folder, TimelineId};
+use crate::name::{Folder, Name, TimelineId};
 use crate::state::State;
 use crate::store::Store;
 use crate::tag::{Tag, TagKind};
@@ -250,6 +250,29 @@ impl Timeline {
         (reached >= end)
             .then_some(())
             .ok_or_else(|| lacks("a log object"))
+    }
+
+    /// Reads the first byte of the snapshot at `index`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::probe_newest`].
+    pub fn probe_snapshot(&self, index: u64) -> Result<(), Error> {
+        self.store.probe(Name::Snapshot(index))
+    }
+
+    /// Stores the record again if it is in cold storage, or lacks the metadata from which it could
+    /// be read there.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if a request fails.
+    pub fn renew_record(&self) -> Result<(), Error> {
+        if self.record.is_some() && self.store.renew_at(&path(&self.store))? {
+            let object = self.store.display(&path(&self.store));
+            tracing::info!(object, "stored a timeline's record again");
+        }
+        Ok(())
     }
 
     /// Whether retention has removed the whole timeline.

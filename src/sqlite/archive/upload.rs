@@ -55,7 +55,7 @@ impl<'a> Upload<'a> {
             .begin(&path, Attributes::from_iter(attribute));
         let upload = store.request(&path, begin)?;
         let multipart = MultipartWriter::new(&client.runtime, upload, bytes, store.upload_bytes);
-        let out = match &store.key {
+        let out = match store.settled_key()? {
             None => Output::Plain(multipart),
             Some(key) => {
                 let writer = key.encrypt(multipart).map(Box::new);

@@ -21,8 +21,11 @@ use literal::{Quoted, literal};
 use wallaby_pages::{DatabaseImage, Error};
 
 pub(super) use export::{Sink, export};
-pub use extract::{ExtractError, extract_tables};
+pub use extract::{ExtractError, extract_copies, extract_tables};
 pub(super) use object::Object;
+
+/// Begins the dump of only some tables, whose names follow on the same line.
+pub(super) const PARTIAL: &str = "-- Partial dump. Tables: ";
 
 /// Effectively unlimited, because the consumer of the dump determines its speed.
 const TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -74,6 +77,9 @@ fn write_dump(
     let out = BufWriter::new(out);
     let real = Quoted::new(connection)?;
     let mut sink = TextSink { out, real };
+    if !tables.is_empty() {
+        writeln!(sink.out, "{PARTIAL}{}", tables.join(",").escape_debug())?;
+    }
     sink.statement(b"PRAGMA foreign_keys=OFF")?;
     sink.statement(b"BEGIN TRANSACTION")?;
     export(connection, tables, &mut sink)?;
@@ -108,7 +114,7 @@ pub(super) fn open(path: &Path, extensions: &Extensions) -> Result<Connection, E
     private::open(path, Origin::Copied, extensions, TIMEOUT)
 }
 
-fn open_either(
+pub(super) fn open_either(
     path: &Path,
     image: Option<Arc<dyn DatabaseImage>>,
     extensions: &Extensions,

@@ -1,6 +1,7 @@
 //! Checks and converts uploaded scripts and SQLite files, and copies them into the database.
 
 pub(crate) mod build;
+pub(crate) mod difference;
 pub(crate) mod integrity;
 pub(crate) mod private;
 mod reindex;

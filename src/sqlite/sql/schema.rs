@@ -8,6 +8,7 @@ pub(crate) mod schema_size;
 pub(crate) mod shadow_dependents;
 pub(crate) mod shadow_tables;
 pub(crate) mod stored_patterns;
+pub(crate) mod table_layout;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;

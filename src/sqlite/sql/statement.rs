@@ -412,6 +412,7 @@ impl Executor {
         space: &mut ResultSpace,
     ) -> Result<StatementResult, Failure> {
         let (_, scope) = text;
+        let changes_before = connection.total_changes();
         let mut run =
             |executor: &mut Self| executor.run_tracked(connection, prepared, single, text, space);
         let result = if scope.rows.is_session() {
@@ -421,6 +422,11 @@ impl Executor {
         };
         let is_change = single.keyword.may_change_rows() && !self.was_read;
         let changed = is_change.then(|| self.counters.current().rows_affected);
+        // Unlike the statement's own count, the total includes the rows of INSTEAD OF triggers.
+        let has_effect = !is_change || connection.total_changes() != changes_before;
+        if result.is_ok() && !self.was_read && has_effect {
+            self.meter.running.written_by = Some(self.control.schema_log.request);
+        }
         self.meter
             .count(prepared.take_scan_steps(), result.as_ref().ok(), changed);
         result

@@ -8,6 +8,7 @@ pub(crate) mod meter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -40,8 +41,48 @@ pub struct StatementTotals {
     /// How many concurrent transactions it made take the write lock, by reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fallbacks: BTreeMap<String, u64>,
+    /// The last call that has changed the database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_write: Option<LastWrite>,
     /// The number of calls in each bucket of durations. Unlike percentiles, these can be added.
     histogram: BTreeMap<u8, u64>,
+}
+
+/// The commit that a call was part of. Later commits are greater. This is a wire format.
+#[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+pub struct LastWrite {
+    /// When the leader proposed the commit.
+    pub time: SystemTime,
+    /// The Raft index.
+    pub index: u64,
+    /// The client's user, if it has logged in.
+    pub user: Option<String>,
+}
+
+/// The statements that have changed the database in one transaction.
+#[derive(Debug)]
+pub struct Writes {
+    statistics: Arc<Statistics>,
+    /// The ID of each statement, and the position in the batch of the last request that ran it.
+    requests: BTreeMap<u64, usize>,
+}
+
+impl Writes {
+    /// Looks up the user of each request. The result records the commit, given its index.
+    pub fn with_users(self, user: impl Fn(usize) -> Option<String>) -> Box<dyn FnOnce(u64) + Send> {
+        let time = SystemTime::now();
+        let requests = self.requests.into_iter();
+        let users = Vec::from_iter(requests.map(|(id, request)| (id, user(request))));
+        let statistics = self.statistics;
+        Box::new(move |index| {
+            let entries = &mut statistics.table.lock().entries;
+            for (id, user) in users {
+                if let Some(totals) = entries.get_mut(&id) {
+                    totals.last_write = Some(LastWrite { time, index, user });
+                }
+            }
+        })
+    }
 }
 
 impl StatementTotals {
@@ -54,6 +95,9 @@ impl StatementTotals {
         add(&mut self.total_ns, other.total_ns);
         add(&mut self.lock_ns, other.lock_ns);
         self.max_ns = self.max_ns.max(other.max_ns);
+        if other.last_write > self.last_write {
+            self.last_write.clone_from(&other.last_write);
+        }
         if let Some(conflicts) = other.conflicts {
             add(self.conflicts.get_or_insert(0), conflicts);
         }
@@ -103,7 +147,7 @@ impl StatementTotals {
 
     /// The memory of an entry, in B-trees whose nodes are half full.
     fn bytes(&self) -> usize {
-        384 + self.sql.len() + 24 * self.histogram.len() + 384 * self.fallbacks.len()
+        448 + self.sql.len() + 24 * self.histogram.len() + 384 * self.fallbacks.len()
     }
 }
 

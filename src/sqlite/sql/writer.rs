@@ -51,7 +51,7 @@ use crate::statement::control::ParsedSchema;
 use crate::statement::secure_delete::SecureDelete;
 use crate::statement::temporary::{self, Loss};
 use crate::statement::{Executor, MayAbort, Scope};
-use crate::statistics::Statistics;
+use crate::statistics::{Statistics, Writes};
 use crate::values::RequestKind;
 use failed_transaction::FailedTransaction;
 pub use import::{Import, ImportContent};
@@ -332,6 +332,11 @@ impl Writer {
     /// whether the commit gate accepted them. No transaction may be open.
     pub fn take_schema_changes(&mut self) -> SchemaChanges {
         self.executor.control.schema_log.take()
+    }
+
+    /// Takes the statements that have changed the database since the previous call, if any.
+    pub fn take_writes(&mut self) -> Option<Writes> {
+        self.executor.meter.take_writes()
     }
 
     /// Runs a prefix of `batch` as one SQLite transaction. The prefix ends early when the time

@@ -172,6 +172,9 @@ pub struct Scrubs {
 pub struct Archive {
     /// The archive's URL, without credentials.
     pub url: String,
+    /// For S3, the responding node's endpoint, region and source of credentials.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub access: Option<String>,
     /// The timeline that the leader writes to.
     pub timeline: Option<u32>,
     /// The period that can be restored, if it is known.

@@ -14,6 +14,7 @@
 //! | [`databases`] | The platform API, and `databases` in `GET /status` |
 //! | [`health`] | `health` in `GET /status` |
 //! | [`init`] | `POST /init`, and its request |
+//! | [`loads`] | `POST /db/load?dry_run` |
 //! | [`members`] | `wallaby` in `GET /nodes` |
 //! | [`mounts`] | `mounts` in `GET /status` |
 //! | [`recover`] | `POST /recover`, and its request |
@@ -25,6 +26,7 @@ pub mod changes;
 pub mod databases;
 pub mod health;
 pub mod init;
+pub mod loads;
 pub mod members;
 pub mod mounts;
 pub mod recover;

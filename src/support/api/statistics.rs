@@ -42,4 +42,18 @@ pub struct Statement {
     pub conflicts: u64,
     /// How many concurrent transactions it made take the write lock, by reason.
     pub fallbacks: BTreeMap<String, u64>,
+    /// The last call that has changed the database.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_write: Option<LastWrite>,
+}
+
+/// The commit that a call was part of.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct LastWrite {
+    /// The time in RFC 3339.
+    pub time: String,
+    /// The client's user, if it has logged in.
+    pub user: Option<String>,
+    /// The Raft index. The state at the index before it lacks the call.
+    pub raft_index: u64,
 }

@@ -86,7 +86,7 @@ fn tls(ca_file: &Path, is_h2: bool) -> Result<Arc<ClientConfig>, BoxError> {
         let certificate = certificate.map_err(|error| context(&error))?;
         roots.add(certificate).map_err(|error| context(&error))?;
     }
-    let provider = wallaby_transport::crypto_provider();
+    let provider = wallaby_tls::crypto_provider();
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| context(&error))?;

@@ -6,6 +6,7 @@
 //! faults, and within 60 s after they end. Every violation is a panic, which keeps the logs.
 
 mod application;
+mod data_mistakes;
 mod disasters;
 mod faults;
 mod init;
@@ -33,6 +34,7 @@ use ledger::Ledger;
 use load::Writers;
 
 pub use application::HostFault;
+pub use data_mistakes::DataMistake;
 pub use disasters::Disaster;
 pub use faults::LastingFault;
 pub use init::Init;

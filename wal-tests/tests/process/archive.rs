@@ -114,7 +114,11 @@ fn every_state_is_restorable_after_cluster_loss() {
     let mut random = Random::new(seed());
     let dir = scratch::on_disk();
     let (url, key) = (url_of(dir.path()), dir.path().join("archive.key"));
-    assert!(run(&["keygen", key.to_str().unwrap()]).status.success());
+    assert!(
+        run(&["archive", "keygen", key.to_str().unwrap()])
+            .status
+            .success()
+    );
     let key_flag = format!("--archive-key={}", key.display());
     // Exercise transaction chunks, files of changed pages and several snapshots.
     let flags = [

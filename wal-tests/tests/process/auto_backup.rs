@@ -127,7 +127,7 @@ fn writes_are_rejected_until_restore_completes() {
 
     fs::create_dir(dir.path().join("old")).unwrap();
     let key = dir.path().join("key").display().to_string();
-    assert!(run(&["keygen", &key]).status.success());
+    assert!(run(&["archive", "keygen", &key]).status.success());
     let (from, to) = (url("old"), url("new"));
     let flags = [
         "-auto-restore",

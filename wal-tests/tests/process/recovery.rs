@@ -8,8 +8,10 @@ mod console;
 #[cfg(target_os = "linux")]
 mod databases;
 mod defects;
+mod deleted_rows;
 mod encryption;
 mod fixture;
+mod generations;
 #[cfg(target_os = "linux")]
 mod init;
 mod mistakes;
@@ -20,10 +22,14 @@ mod random;
 #[cfg(target_os = "linux")]
 mod recover;
 mod relay;
+mod repair;
 mod runbook;
+mod saved_files;
 mod settings;
 #[cfg(target_os = "linux")]
 mod stale_survivor;
 mod store_failures;
+#[cfg(target_os = "linux")]
+mod stores;
 mod timelines;
 mod upgrade;

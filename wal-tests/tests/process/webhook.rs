@@ -273,7 +273,7 @@ fn receiver_certificate_is_verified() {
     });
     let chain = vec![CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap()];
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
-    let provider = wallaby_transport::crypto_provider();
+    let provider = wallaby_tls::crypto_provider();
     let server =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let server = server

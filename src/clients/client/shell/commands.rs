@@ -331,7 +331,7 @@ pub(super) const COMMANDS: [Command; 30] = [
         require_autocommit(session, ".restore")?;
         session.is_schema_stale = true;
         let file = Path::new(argument(words, "FILE")?);
-        match restore::load_backup(&session.cluster, file, None, false, None, None) {
+        match restore::load_backup(&session.cluster, file, false, None) {
             Err(ClientError::ConfirmationRequired(warning)) => {
                 Err(ShellError::UnconfirmedRestore(warning).into())
             }

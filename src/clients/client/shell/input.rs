@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::path::Path;
 
+use wallaby_text::TextReader;
+
 use super::commands;
 use super::script::{Item, Script};
 use super::session::Session;
@@ -45,7 +47,7 @@ fn has_only_cr_line_ends(first_line: &str) -> bool {
 /// # Errors
 /// The input cannot be read.
 pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
-    let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, TextReader::new(input));
     let mut script = Script::default();
     let mut items = Vec::new();
     let mut line = String::new();
@@ -61,12 +63,7 @@ pub(super) fn lines(session: &mut Session, input: impl Read) -> io::Result<()> {
         }
         if matches!(read, Ok(1..)) {
             // A CR stays, because it may be part of a string. Elsewhere it is whitespace.
-            let text = line.strip_suffix('\n').unwrap_or(&line);
-            script.push(
-                text.strip_prefix('\u{feff}')
-                    .filter(|_| number == 1)
-                    .unwrap_or(text),
-            );
+            script.push(line.strip_suffix('\n').unwrap_or(&line));
             items.extend(std::iter::from_fn(|| script.next()));
         }
         // Collect the lines that have arrived, but never wait for more: the program that writes

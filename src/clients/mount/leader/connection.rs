@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -12,13 +13,12 @@ use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 
+use wallaby_http_client::{Socket, secure};
 use wallaby_mount_protocol::{
     CLUSTER_HEADER, CONTROL_VERSION, Decoder, FrameError, LeaderMessage, MountMessage, PATH,
     READ_LEASE_HEADER, VERSION, frame,
@@ -110,10 +110,6 @@ pub(crate) enum Purpose {
     /// Makes the leader forget an application that has left the database empty.
     Adoption,
 }
-
-trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// An open connection to a node, which is closed when it is dropped.
 pub(crate) struct Connection {
@@ -234,18 +230,16 @@ pub(crate) fn cluster_of(response: &Response<Incoming>) -> Option<String> {
 }
 
 async fn dial(url: &Uri, tls: &TlsConnector) -> Result<Box<dyn Socket>, ConnectionError> {
-    let uses_tls = url.scheme_str() == Some("https");
-    let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-    let port = url.port_u16().unwrap_or(if uses_tls { 443 } else { 80 });
-    let socket = TcpStream::connect((host, port)).await?;
-    socket.set_nodelay(true)?;
-    wallaby_platform::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX)?;
-    if !uses_tls {
-        return Ok(Box::new(socket));
+    let limit =
+        |socket: &TcpStream| wallaby_platform::limit_unsent_bytes(socket.as_fd(), UNSENT_BYTES_MAX);
+    let dialing = wallaby_http_client::dial(url, wallaby_http_client::Purpose::Stream, limit);
+    let socket = dialing.await?.socket;
+    if url.scheme_str() != Some("https") {
+        return Ok(socket);
     }
-    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let secured = tls.connect(name, socket).await;
-    Ok(Box::new(secured.map_err(ConnectionError::Tls)?))
+    let config = Arc::clone(tls.config());
+    let secured = secure(socket, url.host().unwrap_or_default(), config).await;
+    secured.map_err(ConnectionError::Tls)
 }
 
 async fn rejection(response: Response<Incoming>) -> ConnectionError {

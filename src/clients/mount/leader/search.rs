@@ -18,7 +18,7 @@ use crate::leader::connection::{
     Authentication, Connection, ConnectionError, Outbox, Purpose, cluster_of, get,
 };
 use wallaby_mount_protocol::{Description, LeaderMessage, PATH, Welcome};
-use wallaby_transport::ClientTls;
+use wallaby_tls::ClientTls;
 use wallaby_wal::{ClusterId, PageSize};
 
 /// The nodes that may be the leader, as base URLs.

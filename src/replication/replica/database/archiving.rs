@@ -157,6 +157,13 @@ impl Archiving<'_> {
         }
     }
 
+    /// Records how this node reaches the archive's store, which is known before it has a replica.
+    pub fn set_access(self, access: Option<&str>) {
+        if let Some(status) = &self.slot.archive {
+            status.lock().access = access.map(str::to_owned);
+        }
+    }
+
     /// What this node knows about the archive, if it has one.
     #[must_use]
     pub fn status(self) -> Option<ArchiveStatus> {

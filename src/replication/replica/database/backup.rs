@@ -8,6 +8,7 @@
 //! does not delay checkpoints. Otherwise they are streamed from a pinned snapshot, and the backup
 //! fails if the WAL reaches its limit meanwhile.
 
+pub(crate) mod free_pages;
 mod source;
 
 use std::io::Write;
@@ -24,13 +25,14 @@ use crate::forwarding::messages::ReadPurpose;
 use crate::health::backups::Backups;
 use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
-use source::Source;
+use source::{SnapshotImage, Source};
+use wallaby_pages::DatabaseImage;
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::auth::client::cancel_token;
 use wallaby_runtime::memory::pool::RevocablePermit;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::requests::changes::FeedPosition;
-use wallaby_runtime::tasks::blocking::isolated;
+use wallaby_runtime::tasks::blocking::{blocking, isolated};
 use wallaby_store::snapshot::SnapshotReader;
 
 /// The format of a backup.
@@ -42,7 +44,7 @@ pub enum BackupFormat {
     Sql(Vec<String>),
     /// A compacted SQLite file in rollback mode.
     Vacuumed,
-    /// A SQLite file in WAL mode, identical to the node's database.
+    /// A SQLite file in WAL mode: the node's database, with its free pages blanked.
     Wal,
 }
 
@@ -242,6 +244,23 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
         prepared = preparing => prepared?,
         () = slot_permit.revoked() => Err(busy()),
     }
+}
+
+/// Returns the current database without copying it. Checkpoints wait until it is dropped.
+pub(super) async fn pin_image(
+    slot: &Slot,
+    caller: Option<Credentials>,
+    timeout: Duration,
+) -> Result<impl DatabaseImage + Send + 'static, RequestError> {
+    let index_key = ReadIndexKey {
+        purpose: ReadPurpose::Query,
+        caller,
+    };
+    catch_up_with_leader(slot, &index_key, timeout, Instant::now() + timeout).await?;
+    let pinned = slot.replica()?.store.writer_thread.pin_snapshot().await;
+    let missing = || RequestError::NotReady("the database does not exist yet".to_owned());
+    let pinned = pinned.ok_or_else(missing)?;
+    blocking(|| SnapshotImage::new(pinned, &BackupFormat::Sql(Vec::new()))).await
 }
 
 pub(super) async fn pin_snapshot(slot: &Slot) -> Result<SnapshotReader, RequestError> {

@@ -245,6 +245,7 @@ fn summary(archive: &ArchiveStatus) -> ArchiveSummary {
     };
     ArchiveSummary {
         url: archive.url.clone(),
+        access: None,
         timeline: archive.timeline,
         recovery_window_us: archive
             .recovery_window

@@ -79,19 +79,21 @@ checks! {
     Archive = "archive",
     /// The archive or its key is inside the data directory.
     ArchiveLocation = "archive_location",
+    /// The file of `--archive-key` is no age identity.
+    ArchiveKey = "archive_key",
     /// The archive belongs to another cluster, or its timelines conflict.
     ArchiveTimeline = "archive_timeline",
     /// The recovery window has a gap or a corrupt object.
     ArchiveIntegrity = "archive_integrity",
     /// The last test restore from the archive failed.
     ArchiveVerification = "archive_verification",
-    /// The store does not delete objects that have left the recovery window.
+    /// The store does not delete objects that have expired or were purged.
     ArchiveRetention = "archive_retention",
     /// The node ignores a parameter in the URL of `--archive` or `--auto-restore`.
     ArchiveUrl = "archive_url",
     /// `--auto-restore` is pending, fails or hangs.
     AutoRestore = "auto_restore",
-    /// `--auto-backup` fails or hangs.
+    /// `--auto-backup` fails or hangs, or its directory is inside the data directory.
     AutoBackup = "auto_backup",
     /// The users file or the HTTP certificate has changed, and cannot be loaded.
     Credentials = "credentials",
@@ -165,6 +167,7 @@ impl Check {
             | Self::Contention
             | Self::Runaway
             | Self::Checkpoint
+            | Self::ArchiveKey
             | Self::ArchiveRetention
             | Self::ArchiveUrl
             | Self::JoinUser

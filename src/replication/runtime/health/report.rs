@@ -64,6 +64,9 @@ pub struct VerificationAges {
 pub struct ArchiveSummary {
     /// The archive's URL, without credentials.
     pub url: String,
+    /// How the node that assembles the status reaches the store. It is not sent to peers.
+    #[serde(skip)]
+    pub access: Option<String>,
     /// The timeline that the leader writes to.
     pub timeline: Option<u32>,
     /// The earliest and latest restorable point in time, in microseconds since 1970.

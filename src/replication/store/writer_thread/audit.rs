@@ -1,9 +1,9 @@
 //! Writes the schema changes and loads that the writer thread has committed to the audit log and
-//! the recent events.
+//! the recent events, and the commit of each write to the statement statistics.
 
 use super::storage::Open;
 use crate::commit::gate::{BatchOutcome, GateState};
-use crate::commit::promise::Discard;
+use crate::commit::promise::{Discard, ProposalOutcome};
 use wallaby_pages::Wait;
 use wallaby_runtime::auth::audit::{AuditEvent, AuditKind};
 use wallaby_runtime::auth::client::Client;
@@ -24,6 +24,18 @@ pub(super) fn close_batch<'a>(
         open.database.settle(Wait::FOR_ALL);
     }
     let outcome = gate_state.close();
+    if let Some(writes) = open.writer.take_writes() {
+        let record = writes.with_users(|request| Some(client(request)?.user()?.to_owned()));
+        match (&outcome.pending, outcome.committed) {
+            (Some(promise), _) => promise.then(|outcome| {
+                if let ProposalOutcome::Release(position) = outcome {
+                    record(position.index);
+                }
+            }),
+            (None, Some(position)) => record(position.index),
+            (None, None) => {}
+        }
+    }
     for change in &changes.recorded {
         let kind = if change.is_destructive {
             AuditKind::Destruction

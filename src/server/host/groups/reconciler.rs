@@ -280,7 +280,16 @@ impl Reconciler {
             {
                 return Err(not_archived());
             }
-            operations.remove(uuid).await?;
+            if let Err(error) = operations.remove(uuid).await {
+                // Each error of a store names its request, so only the first one is recorded.
+                let note = |current: &mut DatabaseRecord| {
+                    current.purge_failure = Some(error.to_string());
+                };
+                if record.purge_failure.is_none() {
+                    self.catalog.update(uuid, &note).await?;
+                }
+                return Err(error);
+            }
         }
         self.catalog.remove(record).await?;
         tracing::info!(%uuid, "purged a database");

@@ -144,6 +144,7 @@ impl Seeds {
             )),
             None => None,
         };
+        let is_archived = request.at.is_some();
         let data = match (&parent, request.at) {
             (Some((guard, record)), Some(_)) => {
                 if !archive_now(
@@ -164,6 +165,10 @@ impl Seeds {
             (Some((guard, _)), None) => Some(back_up(guard, request.path).await?),
             (None, None) => Some(back_up(&self.default, request.path).await?),
         };
+        if let (Some((file, _)), true) = (data.clone(), is_archived) {
+            let blanked = blocking(move || wallaby_replica::blank_free_pages(&file)).await;
+            blanked.map_err(DatabaseError::unavailable)?;
+        }
         // A fork has no consumers of changes, no catalog, and no timeline to continue.
         let inherited = |settings: Settings| Settings {
             foreign_keys: settings.foreign_keys,

@@ -28,7 +28,7 @@ use wallaby_mutants::Bug;
 use wallaby_replica::Database;
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::health::promises::{Promise, Verdict};
-use wallaby_runtime::health::report::ClusterHealth;
+use wallaby_runtime::health::report::{ClusterHealth, PendingCheck};
 use wallaby_runtime::tasks::timers::wait_for_multiple;
 use wallaby_transport::GroupId;
 
@@ -148,11 +148,8 @@ impl Assessor {
             let others = confirmed_databases(groups.chain(self.catalog.key()), &evidence);
             self.add_missing_archives(&mut checks, clean, others).await;
         }
-        if wallaby_mutants::is(Bug::DiskProblemIgnored) {
-            checks
-                .findings
-                .retain(|finding| !finding.check.name().starts_with("disk_"));
-        }
+        self.adjust(&mut checks);
+        let awaits_first_write = self.excuse_first_backup(&mut checks).await;
         let replicas = evidence.values().map(|node| node.report.replicas);
         let intent = Intent {
             size: self.default.group().intended_size(),
@@ -160,6 +157,7 @@ impl Assessor {
             replicas: replicas.fold(nodes.replicas(), usize::max),
             is_archived: evidence.values().any(|node| node.is_archived),
             has_auto_backup: !checks.backup_arguments.is_empty() && records.is_empty(),
+            awaits_first_write,
         };
         let survey = Survey::new(&nodes, &evidence, &checks);
         let mut judge = Judge::new(&survey, &nodes, self.nodes.own(), intent, &checks);
@@ -195,6 +193,45 @@ impl Assessor {
             judge.doubt(database);
         }
         judge.finish()
+    }
+
+    /// Withdraws the wait for the first automatic backup if there is nothing to back up. Returns
+    /// whether it has done so.
+    async fn excuse_first_backup(&self, checks: &mut ClusterHealth) -> bool {
+        let is_backup = |pending: &PendingCheck| pending.check == Check::AutoBackup;
+        if !checks.pending.iter().any(is_backup) {
+            return false;
+        }
+        let is_untouched = timeout(TIMEOUT, self.default.restoring().is_untouched()).await;
+        let is_untouched = matches!(is_untouched, Ok(Ok(true)));
+        let is_excused = |pending: &PendingCheck| is_untouched && is_backup(pending);
+        checks.pending.retain(|pending| !is_excused(pending));
+        is_untouched
+    }
+
+    /// Adds what only this node and the catalog know to the reports of the members.
+    fn adjust(&self, checks: &mut ClusterHealth) {
+        if wallaby_mutants::is(Bug::DiskProblemIgnored) {
+            checks
+                .findings
+                .retain(|finding| !finding.check.name().starts_with("disk_"));
+        }
+        if let Some(archive) = &mut checks.archive {
+            let own = self.default.archiving().status();
+            archive.access = own.and_then(|own| own.access);
+        }
+        for record in self.catalog.select(|it| it.purge_failure.is_some()) {
+            let failure = record.purge_failure.as_deref().unwrap_or_default();
+            let problem = Problem::warning(
+                format!(
+                    "The archive still has the data of the purged database {}: {failure}.",
+                    record.name
+                ),
+                "The cluster keeps trying. Grant the permission to delete, or wait until the \
+                 bucket's lock ends.",
+            );
+            checks.add(Check::ArchiveRetention, self.nodes.own(), None, problem);
+        }
     }
 
     async fn add_missing_archives(

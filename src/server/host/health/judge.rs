@@ -29,6 +29,8 @@ pub(super) struct Intent {
     pub(super) is_archived: bool,
     /// Whether `--auto-backup` covers all data, which it cannot with named databases.
     pub(super) has_auto_backup: bool,
+    /// Whether `--auto-backup` waits for the first write to the default database.
+    pub(super) awaits_first_write: bool,
 }
 
 /// Accumulates the verdicts on all databases.
@@ -56,6 +58,11 @@ impl<'a> Judge<'a> {
         promises[Promise::Redundant] = Judgement::kept("any one node can be lost");
         promises[Promise::Recoverable] = if intent.is_archived {
             Judgement::kept("the archive lacks at most 10 s of writes")
+        } else if intent.has_auto_backup && intent.awaits_first_write {
+            Judgement {
+                verdict: Verdict::NotIntended,
+                reason: "the database is empty; --auto-backup starts with its first write".into(),
+            }
         } else if intent.has_auto_backup {
             Judgement::kept("--auto-backup stores a backup at each interval")
         } else {
@@ -86,8 +93,12 @@ impl<'a> Judge<'a> {
     fn weigh_checks(&mut self, checks: &ClusterHealth) {
         for PendingCheck { check, node } in &checks.pending {
             if let Some(Effect::Breaks(promise)) = check.effect(None) {
-                let check = check.name();
-                let reason = || format!("the check `{check}` has not run on node {node} yet");
+                let reason = || match check.name() {
+                    _ if *check == Check::AutoBackup => {
+                        format!("node {node} has not seen a stored automatic backup yet")
+                    }
+                    check => format!("the check `{check}` has not run on node {node} yet"),
+                };
                 self.health.promises[promise].lower(Verdict::Unknown, reason);
             }
         }

@@ -27,7 +27,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
-use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -88,12 +87,6 @@ pub enum UsersError {
     /// The key for comparing passwords could not be generated.
     #[error("cannot generate a random key for comparing passwords")]
     Random,
-    /// The file exceeds the size limit.
-    #[error("users file {file} is larger than {} MiB", FILE_BYTES_MAX >> 20)]
-    TooLarge {
-        /// The path of the users file.
-        file: PathBuf,
-    },
     /// The file has too many entries.
     #[error("users file {file} has more than {USERS_MAX} users")]
     TooManyUsers {
@@ -706,17 +699,10 @@ fn read(path: &Path) -> Result<Vec<Entry>, UsersError> {
         source,
     };
     let file = std::fs::File::open(path).map_err(failed)?;
-    let mut bytes = Vec::new();
-    let mut bounded = file.take(FILE_BYTES_MAX + 1);
-    bounded.read_to_end(&mut bytes).map_err(failed)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(UsersError::TooLarge {
-            file: path.to_owned(),
-        });
-    }
+    let text = wallaby_text::read_limited(file, FILE_BYTES_MAX).map_err(failed)?;
     // Parse as maps first, because serde would also accept an array for an entry.
-    let parsed = serde_json::from_slice::<Vec<HashMap<String, IgnoredAny>>>(&bytes)
-        .and_then(|_| serde_json::from_slice(&bytes));
+    let parsed = serde_json::from_str::<Vec<HashMap<String, IgnoredAny>>>(&text)
+        .and_then(|_| serde_json::from_str(&text));
     let entries: Vec<Entry> = parsed.map_err(|error: serde_json::Error| UsersError::Json {
         file: path.to_owned(),
         line: error.line(),

@@ -5,12 +5,15 @@
 use std::time::{Duration, Instant};
 
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use http::{HeaderMap, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::BodyExt as _;
+use serde_json::json;
 
+use wallaby_api::loads::{Preview, TableChanges};
 use wallaby_host::DatabaseState;
 use wallaby_replica::{ArchivedIdentity, Content, Upload};
-use wallaby_runtime::auth::Credentials;
+use wallaby_runtime::auth::client::Client;
+use wallaby_runtime::auth::{Credentials, Permission};
 use wallaby_runtime::requests::idempotency_key::IdempotencyKey;
 use wallaby_runtime::requests::{LoadOptions, RequestError, SqlResponse};
 use wallaby_sql::RequestKind;
@@ -49,13 +52,7 @@ pub(crate) async fn handle(
         let message = "the database does not await an upload; to replace its data, use /db/load";
         return respond::text(StatusCode::BAD_REQUEST, message);
     }
-    let parsed = idempotency_key::from_headers(request.headers())
-        .map_err(|error| error.to_string())
-        .and_then(|key| {
-            let options = options(parameters, request.headers());
-            Ok((key, options.map_err(|error| error.to_string())?))
-        });
-    let (raw_key, options) = match parsed {
+    let (raw_key, options) = match key_and_options(parameters, request.headers()) {
         Ok(parsed) => parsed,
         Err(message) => {
             body::ignore(request).await;
@@ -84,6 +81,9 @@ pub(crate) async fn handle(
         Ok(received) => received,
         Err(response) => return response,
     };
+    if parameters.flag("dry_run") {
+        return preview(server, parameters, upload, options, caller).await;
+    }
     let content = upload.digest();
     let key = raw_key
         .map(|raw_key| IdempotencyKey::new(caller.as_ref(), raw_key.as_bytes(), &[&content]));
@@ -92,7 +92,7 @@ pub(crate) async fn handle(
         .database
         .load(upload, options, key, timeout, caller.clone());
     let served = async { adopt_identity(server, parameters, caller, loading.await?).await }.await;
-    let envelope = envelope(parameters, started.elapsed());
+    let mut envelope = envelope(parameters, started.elapsed());
     let admin = server.host.databases().admin();
     if let (Some(record), Ok(served)) = (awaiting, &served)
         && served.reply.errors().next().is_none()
@@ -103,11 +103,54 @@ pub(crate) async fn handle(
     }
     match served {
         Ok(served) => {
+            envelope.raft_index = served.raft_index.filter(|_| parameters.flag("raft_index"));
             let response = plain_text_json(response::render(&served.reply, &envelope));
             audit::with_commit(response, served.raft_index)
         }
         Err(error) => respond::error(&error, &envelope),
     }
+}
+
+fn key_and_options(
+    parameters: &Parameters,
+    headers: &HeaderMap,
+) -> Result<(Option<HeaderValue>, LoadOptions), String> {
+    let key = idempotency_key::from_headers(headers).map_err(|error| error.to_string())?;
+    let options = options(parameters, headers).map_err(|error| error.to_string())?;
+    Ok((key, options))
+}
+
+/// Responds with what a load of tables would change.
+async fn preview(
+    server: &Server,
+    parameters: &Parameters,
+    upload: Upload,
+    options: LoadOptions,
+    caller: Option<Credentials>,
+) -> Response<Body> {
+    // The counts would let a user test guesses about the rows.
+    if !Client::current().is_some_and(|client| client.permits(&[Permission::Query])) {
+        let message = "`dry_run` needs the permission `query` too";
+        return respond::text(StatusCode::UNAUTHORIZED, message);
+    }
+    let timeout = timeout(parameters, &upload);
+    let database = &server.database;
+    let differences = match database
+        .compare_tables(upload, options, timeout, caller)
+        .await
+    {
+        Ok(differences) => differences,
+        Err(error) => return respond::plain_error(&error),
+    };
+    let tables = differences.into_iter().map(|difference| TableChanges {
+        table: difference.table,
+        added: difference.added,
+        changed: difference.changed,
+        removed: difference.removed,
+        removed_columns: difference.removed_columns,
+    });
+    let tables = tables.collect();
+    respond::json(StatusCode::OK, json!(Preview { tables }).to_string())
 }
 
 /// Whether a command has named no database, and would overwrite the default one beside others. The

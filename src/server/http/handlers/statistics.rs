@@ -6,13 +6,13 @@ use std::time::Duration;
 use http::{Method, Response, StatusCode};
 use serde_json::json;
 
-use wallaby_api::statistics::{Statement, Statistics};
+use wallaby_api::statistics::{LastWrite, Statement, Statistics};
 use wallaby_host::{DatabaseId, StatisticsAction, StatisticsScope};
 use wallaby_runtime::auth::Permission;
 use wallaby_runtime::auth::client::Client;
 use wallaby_sql::StatementTotals;
 
-use crate::encoding::{json, platform};
+use crate::encoding::{date, json, platform};
 use crate::server::body::Body;
 use crate::server::parameters::Parameters;
 use crate::server::respond;
@@ -39,7 +39,7 @@ pub(crate) async fn handle(
     };
     let Ok(order) = serde_json::from_value(json!(parameters.text("sort").unwrap_or("total")))
     else {
-        return invalid("sort must be total, calls, mean, p99, rows, errors, scans or lock");
+        return invalid("sort must be total, calls, mean, p99, rows, errors, scans, lock or last");
     };
     let Ok(limit @ 1..=1000) = parameters.text("limit").unwrap_or("50").parse::<usize>() else {
         return invalid("limit must be a number from 1 to 1000");
@@ -90,6 +90,11 @@ fn statement((database, totals): (String, StatementTotals)) -> Statement {
         lock_ms: milliseconds(totals.lock_ns),
         conflicts: totals.conflicts.unwrap_or(0),
         fallbacks: totals.fallbacks,
+        last_write: totals.last_write.map(|write| LastWrite {
+            time: date::timestamp(write.time),
+            user: write.user,
+            raft_index: write.index,
+        }),
     }
 }
 

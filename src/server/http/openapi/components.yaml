@@ -286,7 +286,17 @@ components:
       content: {application/json: {schema: {$ref: '#/components/schemas/Results'}}}
     Loaded:
       description: The JSON of `Results`, declared as text like in rqlite. Check each `error`.
-      content: {text/plain: {}}
+      content:
+        text/plain: {}
+        application/json:
+          schema:
+            description: The response to `dry_run`.
+            type: object
+            required: [tables]
+            properties:
+              tables:
+                type: array
+                items: {type: object, required: [table, added, changed, removed, removed_columns]}
     Syntax:
       description: One result per statement. `rewritten` always equals `original`.
       content:
@@ -469,7 +479,8 @@ components:
                   required: [database, sql, calls, total_ms, mean_ms, p99_ms, max_ms, rows, errors,
                     scan_steps, lock_ms, conflicts, fallbacks]
                   properties: {database: {type: string}, sql: {type: string},
-                    fallbacks: {type: object, additionalProperties: {type: integer}}}
+                    fallbacks: {type: object, additionalProperties: {type: integer}},
+                    last_write: {type: object, required: [time, user, raft_index]}}
                   additionalProperties: {type: number}
     History:
       description: >-

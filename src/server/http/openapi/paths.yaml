@@ -335,6 +335,9 @@ paths:
       parameters:
         - $ref: '#/components/parameters/tables'
         - $ref: '#/components/parameters/replace'
+        - {name: dry_run, in: query, schema: {$ref: '#/components/schemas/Flag'},
+          description: "With `tables`: only count the rows that would change. Needs `query` too."}
+        - $ref: '#/components/parameters/raft_index'
         - $ref: '#/components/parameters/redirect'
         - {name: identity, in: query, schema: {type: string},
           description: "Set by `wallaby restore`: the identity by which mounts know the data."}
@@ -821,7 +824,7 @@ paths:
       security: [basic: [statements], {}]
       parameters:
         - {name: sort, in: query,
-          schema: {type: string, enum: [total, calls, mean, p99, rows, errors, scans, lock]}}
+          schema: {type: string, enum: [total, calls, mean, p99, rows, errors, scans, lock, last]}}
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 50}}
         - $ref: '#/components/parameters/pretty'
       responses:

@@ -267,9 +267,9 @@ const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", "auto"];
 
 /// The flags that Wallaby or rqlite has on any endpoint.
 #[rustfmt::skip]
-const FLAGS: [&str; 36] = [
+const FLAGS: [&str; 37] = [
     "all", "allow_missing", "associative", "blob_array", "bypass", "compress", "deleted",
-    "describe", "follow", "freshness_strict", "implicit", "libsql_concurrent",
+    "describe", "dry_run", "follow", "freshness_strict", "implicit", "libsql_concurrent",
     "libsql_foreign_keys", "login", "noleader", "nonvoters", "noparse", "norwrandom", "norwtime",
     "pretty", "probe", "purge", "qualify_columns", "queue", "raw_values", "rebind", "reclaim",
     "redirect", "replace", "replicas", "strict_quotes", "sync", "timings", "transaction", "vacuum",

@@ -69,7 +69,8 @@ pub(crate) fn validate(
             return validate_write(route, path, parameters, "timeout, level, strict_quotes");
         }
         Endpoint::Load => {
-            "tables, replace, timeout, redirect, pretty, timings, identity, origin, mount_file"
+            "tables, replace, dry_run, timeout, redirect, pretty, timings, identity, origin, \
+             mount_file"
         }
         Endpoint::Boot | Endpoint::Finalize | Endpoint::Promote | Endpoint::SetCapture(_) => {
             "timeout"
@@ -126,7 +127,8 @@ fn validate_write(
 
 fn validate_names(parameters: &Parameters, used: &'static str) -> Result<(), UrlError> {
     let mut names = parameters.all().iter().map(|(name, _)| name);
-    match names.find(|name| !parameters::is_known(name)) {
+    // Ignoring `dry_run` would perform the write.
+    match names.find(|name| *name == "dry_run" || !parameters::is_known(name)) {
         Some(name) => Err(UrlError::Unknown(name.clone(), used)),
         None => Ok(()),
     }

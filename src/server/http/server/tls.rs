@@ -14,8 +14,10 @@ use rustls::crypto::CryptoProvider;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
-use wallaby_transport::pem::Validity;
-use wallaby_transport::{CommonNameClientVerifier, FileWatcher, pem};
+use wallaby_tls::pem;
+use wallaby_tls::pem::Validity;
+use wallaby_tls::verifiers::CommonNameClientVerifier;
+use wallaby_transport::FileWatcher;
 
 /// The certificate files and the requirements for client certificates.
 #[derive(Clone, Debug, Default)]
@@ -139,7 +141,7 @@ impl fmt::Debug for Tls {
 }
 
 fn server_config(options: &TlsOptions) -> Result<(Arc<ServerConfig>, Vec<Validity>), TlsError> {
-    let provider = wallaby_transport::crypto_provider();
+    let provider = wallaby_tls::crypto_provider();
     let chain = pem::certificates(&options.certificate)
         .map_err(TlsError::of_file("http-cert", &options.certificate))?;
     let key =

@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 use crate::encoding::date::from_unix;
 use crate::server::state::Server;
 use wallaby_runtime::health::checks::{Check, Problem};
-use wallaby_transport::pem::Validity;
+use wallaby_tls::pem::Validity;
 
 /// Tools renew a certificate when a third of its life is left. The warning leaves them half of
 /// that.

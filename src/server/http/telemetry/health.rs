@@ -161,6 +161,7 @@ fn archive(archive: &ArchiveSummary, verified: Option<VerificationAges>) -> Arch
     let time = |micros| timestamp(UNIX_EPOCH + Duration::from_micros(micros));
     Archive {
         url: archive.url.clone(),
+        access: archive.access.clone(),
         timeline: archive.timeline,
         recovery_window: archive.recovery_window_us.map(|(from, to)| RecoveryWindow {
             from: time(from),

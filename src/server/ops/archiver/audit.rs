@@ -262,6 +262,9 @@ impl Integrity {
             tree.refresh()?;
         }
         let timeline = tree.choose(Some(id))?;
+        if let Err(error) = context.store.remove_interrupted_uploads() {
+            report_retention(context, Some(error));
+        }
         let started = Instant::now();
         let mut windows = survey(&tree, timeline, Depth::Listing)?;
         self.listing_duration = started.elapsed();
@@ -283,7 +286,7 @@ impl Integrity {
         if let (Some(own), Some((_, defect))) = (windows.last_mut(), &self.corrupt) {
             own.defects.insert(0, defect.clone());
         }
-        let cold = self.find_cold(context, timeline, index)?;
+        let cold = self.find_cold(context, &tree, timeline, index)?;
         match describe(&windows).map(Finding::Damage).or(cold) {
             None => expiry.map(|()| None),
             finding => Ok(finding),
@@ -314,26 +317,34 @@ impl Integrity {
     }
 
     /// Requests a successor of `snapshot` if the newest state needs a cold object. No listing shows
-    /// those, so this takes a request for each object, and a busy database does it less often.
+    /// those, so this takes a request for each object. In between, a busy database tries only its
+    /// snapshot, which a lifecycle rule reaches first.
     fn find_cold(
         &mut self,
         context: &Context,
+        tree: &TimelineTree,
         timeline: &Timeline,
         snapshot: u64,
     ) -> Result<Option<Finding>, wallaby_archive::Error> {
         let pause = context.options.incremental_interval.min(PROBE_STEP_MAX) * PROBE_STEPS;
         let is_recent = self.probed_at.is_some_and(|at| at.elapsed() < pause);
-        if is_recent && !context.policy.schedule.is_on_demand {
-            return Ok(None);
-        }
-        match timeline.probe_newest() {
+        let is_complete = !is_recent || context.policy.schedule.is_on_demand;
+        let probed = if is_complete {
+            tree.timelines().try_for_each(Timeline::renew_record)?;
+            timeline.probe_newest()
+        } else {
+            timeline.probe_snapshot(snapshot)
+        };
+        match probed {
             Err(wallaby_archive::Error::Cold(key)) => {
                 Tag::create(&timeline.store, snapshot, TagKind::SnapshotRequest)?;
+                self.probed_at = None;
                 return Ok(Some(Finding::Cold(key)));
             }
             Err(error @ wallaby_archive::Error::Store { .. }) => return Err(error),
             // The survey reports all other defects.
-            _ => self.probed_at = Some(Instant::now()),
+            _ if is_complete => self.probed_at = Some(Instant::now()),
+            _ => {}
         }
         Ok(None)
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use wallaby_archive::{Mark, TagKind, Timeline, TimelineId, TimelineTree};
+use wallaby_archive::{Mark, TagKind, Timeline, TimelineId, TimelineTree, store_remedy};
 
 use super::attach::{Previous, attach};
 use super::attachment::Attachment;
@@ -76,10 +76,10 @@ impl Writer {
     pub(super) fn step(&mut self, is_leader: bool, watchdog: &Watchdog) -> bool {
         watchdog.reset();
         self.is_leading = is_leader;
-        let result = if is_leader {
-            self.lead(watchdog)
-        } else {
-            self.follow()
+        let result = match self.context.store.settled_key() {
+            Err(error) => Err(error.into()),
+            Ok(_) if is_leader => self.lead(watchdog),
+            Ok(_) => self.follow(),
         };
         let result = result.and_then(|()| self.follow_keys());
         watchdog.reset();
@@ -93,6 +93,7 @@ impl Writer {
         if self.must_follow_keys {
             let monitor = self.context.database.monitor();
             monitor.report(Check::ArchiveLocation, misplaced(&self.context));
+            monitor.report(Check::ArchiveKey, derived_key(&self.context));
             marks::follow_keys(&self.context)?;
             self.must_follow_keys = false;
             self.leader_probes.reset();
@@ -310,17 +311,19 @@ impl Writer {
         if error.is_some() {
             database.counters().count(NodeCounter::ArchiveFailures);
         }
+        let failure = (error.as_ref().map(ToString::to_string))
+            .or_else(|| self.pages.failure.clone().map(|(text, _)| text))
+            .or_else(|| store.upload_failure());
         let remedy = match &error {
             Some(ArchiveError::Store(error)) if error.lacks_conditional_put() => CONDITION_REMEDY,
-            Some(ArchiveError::Store(wallaby_archive::Error::Key { .. })) => KEY_REMEDY,
+            Some(ArchiveError::Store(
+                wallaby_archive::Error::Key { .. } | wallaby_archive::Error::NoIdentity,
+            )) => KEY_REMEDY,
             Some(ArchiveError::Store(wallaby_archive::Error::OtherCluster { .. })) => NAME_REMEDY,
             Some(ArchiveError::Node(_) | ArchiveError::Staging(_)) => NODE_REMEDY,
             Some(ArchiveError::Unshared) => UNSHARED_REMEDY,
-            _ => STORE_REMEDY,
+            _ => (failure.as_deref().and_then(store_remedy)).unwrap_or(STORE_REMEDY),
         };
-        let failure = (error.map(|error| error.to_string()))
-            .or_else(|| self.pages.failure.clone().map(|(text, _)| text))
-            .or_else(|| store.upload_failure());
         let url = store.url();
         let problem = failure.as_ref().map(|failure| {
             if is_leader {
@@ -349,6 +352,18 @@ fn misplaced(context: &Context) -> Option<Problem> {
             "the archive's key is inside the data directory, and would be lost with it",
             "Nothing can be restored without the key. Keep a copy outside the cluster, move the \
              file out of the data directory, and restart the node with that --archive-key.",
+        )
+    })
+}
+
+fn derived_key(context: &Context) -> Option<Problem> {
+    context.store.has_derived_key().then(|| {
+        Problem::warning(
+            "--archive-key is no age identity, so the archive's key is derived from the exact \
+             bytes of that file, including any byte order mark. Another copy may not restore the \
+             archive",
+            "Run `wallaby archive identity FILE` with this node's file. Keep its output in place \
+             of your copy of the key, and use it as --archive-key.",
         )
     })
 }

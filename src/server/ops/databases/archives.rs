@@ -229,7 +229,11 @@ impl Archives {
         };
         let id = uuid.to_string();
         let tree = TimelineTree::load(&root.database(&id));
-        match tree.and_then(|tree| tree.choose(None)?.probe_newest()) {
+        let probe = |tree: TimelineTree| {
+            tree.timelines().try_for_each(Timeline::renew_record)?;
+            tree.choose(None)?.probe_newest()
+        };
+        match tree.and_then(probe) {
             // A new snapshot would not help, and another check reports this.
             Err(Error::Key { .. }) => Ok(()),
             Err(error) if !matches!(error, Error::Store { .. }) => {

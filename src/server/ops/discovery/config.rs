@@ -32,7 +32,7 @@ pub(super) struct Credentials {
 #[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Tls {
-    /// PEM file with the trusted CAs. `None` uses the public web roots.
+    /// PEM file with the trusted CAs. `None` uses the system's trust store.
     pub(super) ca_file: Option<PathBuf>,
     /// PEM file with the client certificate.
     pub(super) cert_file: Option<PathBuf>,
@@ -48,7 +48,7 @@ pub(super) fn text(flag: &str) -> Result<String, DiscoveryError> {
         return Ok("{}".to_owned());
     }
     // Try a file first, as rqlite does. Inline JSON is never a plausible file name.
-    let text = match std::fs::read_to_string(flag) {
+    let text = match wallaby_text::read(flag) {
         Ok(text) => text,
         Err(_) if flag.trim_start().starts_with('{') => flag.to_owned(),
         Err(source) => {
@@ -61,6 +61,7 @@ pub(super) fn text(flag: &str) -> Result<String, DiscoveryError> {
             name,
             "variable in --disco-config is not set; using an empty value"
         );
+        String::new()
     }))
 }
 

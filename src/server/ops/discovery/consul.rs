@@ -118,7 +118,7 @@ impl Consul {
         }
         let token = match &self.token_file {
             Some(file) => {
-                let text = std::fs::read_to_string(file).map_err(|source| StoreError::File {
+                let text = wallaby_text::read(file).map_err(|source| StoreError::File {
                     file: file.clone(),
                     source,
                 })?;

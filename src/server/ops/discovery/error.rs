@@ -37,28 +37,9 @@ pub enum DiscoveryError {
     /// Only one of `cert_file` and `key_file` is set.
     #[error("--disco-config: cert_file and key_file must be set together")]
     IncompleteClientCertificate,
-    /// A file named in `tls_config` cannot be read.
-    #[error("--disco-config: {}: {source}", file.display())]
-    ReadPem {
-        /// The file.
-        file: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// A file named in `tls_config` is not valid PEM.
-    #[error("--disco-config: {}: {source}", file.display())]
-    InvalidPem {
-        /// The file.
-        file: PathBuf,
-        /// The underlying error.
-        source: Box<ureq::Error>,
-    },
-    /// A file named in `tls_config` contains nothing usable.
-    #[error("--disco-config: {} has no certificate or private key", .0.display())]
-    EmptyPem(PathBuf),
-    /// The `key_file` contains no private key.
-    #[error("--disco-config: {} has no private key", .0.display())]
-    NoPrivateKey(PathBuf),
+    /// A file named in `tls_config` is unusable.
+    #[error("--disco-config: {0}")]
+    Tls(#[from] wallaby_tls::ClientTlsError),
 }
 
 /// A failure to read or write the leader key. Each message is a single line for the operator.

@@ -1,21 +1,19 @@
 //! A blocking HTTP client for Consul and etcd, with a timeout, a body size limit and no redirects.
 
 use std::fmt;
-use std::path::Path;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ureq::http::Request;
-use ureq::tls::{
-    ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, TlsConfigBuilder, parse_pem,
-};
+use wallaby_http_client::{Client, Options};
+use wallaby_tls::ClientTls;
 
 use super::config::{Credentials, Tls};
 use super::error::{DiscoveryError, StoreError};
 
 pub(super) struct HttpClient {
-    agent: ureq::Agent,
+    client: Client,
 }
 
 impl fmt::Debug for HttpClient {
@@ -29,19 +27,13 @@ pub(super) type Response = (u16, Vec<u8>);
 
 impl HttpClient {
     pub(super) fn new(tls: Option<&Tls>) -> Result<Self, DiscoveryError> {
-        let tls = match tls {
-            Some(tls) => tls_config(tls)?,
-            None => tls_builder().build(),
+        let options = Options {
+            total_timeout: Some(REQUEST_TIMEOUT),
+            ..Options::default()
         };
-        let config = ureq::Agent::config_builder()
-            .timeout_global(Some(REQUEST_TIMEOUT))
-            .http_status_as_error(false)
-            .max_redirects(0)
-            .tls_config(tls)
-            .build();
-        Ok(Self {
-            agent: config.into(),
-        })
+        let tls = tls.map(client_tls).transpose()?;
+        let client = Client::new(tls.unwrap_or_default(), options)?;
+        Ok(Self { client })
     }
 
     /// Sends a request and blocks until the response is read. An error status is not an `Err`.
@@ -60,7 +52,7 @@ impl HttpClient {
             url: url.to_owned(),
             source: Box::new(source),
         };
-        let mut response = self.agent.run(request.body(body)?).map_err(failed)?;
+        let mut response = self.client.run(request.body(body)?).map_err(failed)?;
         let body = response.body_mut().with_config().limit(BODY_BYTES_MAX);
         let body = body.read_to_vec().map_err(failed)?;
         Ok((response.status().as_u16(), body))
@@ -99,57 +91,16 @@ pub(super) fn percent_encode(text: &str) -> String {
     out
 }
 
-fn tls_builder() -> TlsConfigBuilder {
-    TlsConfig::builder().unversioned_rustls_crypto_provider(wallaby_transport::crypto_provider())
-}
-
-fn tls_config(tls: &Tls) -> Result<TlsConfig, DiscoveryError> {
-    let mut config = tls_builder().disable_verification(tls.insecure_skip_verify);
-    if let Some(file) = &tls.ca_file {
-        let (certificates, _) = pem(file)?;
-        config = config.root_certs(RootCerts::new_with_certs(&certificates));
+fn client_tls(tls: &Tls) -> Result<ClientTls, DiscoveryError> {
+    if tls.cert_file.is_some() != tls.key_file.is_some() {
+        return Err(DiscoveryError::IncompleteClientCertificate);
     }
-    match (&tls.cert_file, &tls.key_file) {
-        (Some(cert), Some(key)) => {
-            let (certificates, _) = pem(cert)?;
-            let (_, key_found) = pem(key)?;
-            let key = key_found.ok_or_else(|| DiscoveryError::NoPrivateKey(key.clone()))?;
-            let identity = ClientCert::new_with_certs(&certificates, key);
-            config = config.client_cert(Some(identity));
-        }
-        (None, None) => {}
-        _ => return Err(DiscoveryError::IncompleteClientCertificate),
-    }
-    Ok(config.build())
-}
-
-type Pem = (
-    Vec<ureq::tls::Certificate<'static>>,
-    Option<PrivateKey<'static>>,
-);
-
-fn pem(file: &Path) -> Result<Pem, DiscoveryError> {
-    let bytes = std::fs::read(file).map_err(|source| DiscoveryError::ReadPem {
-        file: file.to_owned(),
-        source,
-    })?;
-    let mut certificates = Vec::new();
-    let mut key = None;
-    for item in parse_pem(&bytes) {
-        let item = item.map_err(|source| DiscoveryError::InvalidPem {
-            file: file.to_owned(),
-            source: Box::new(source),
-        })?;
-        match item {
-            PemItem::Certificate(certificate) => certificates.push(certificate),
-            PemItem::PrivateKey(found) => key = Some(found),
-            _ => {}
-        }
-    }
-    if certificates.is_empty() && key.is_none() {
-        return Err(DiscoveryError::EmptyPem(file.to_owned()));
-    }
-    Ok((certificates, key))
+    Ok(ClientTls {
+        ca_file: tls.ca_file.clone(),
+        identity: tls.cert_file.clone().zip(tls.key_file.clone()),
+        verifies: !tls.insecure_skip_verify,
+        setting_names: ["ca_file", "cert_file", "key_file"],
+    })
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -102,7 +102,7 @@ impl WebhookOptions {
             };
             return file.validate(parse_duration);
         }
-        let text = std::fs::read_to_string(flag).map_err(|source| {
+        let text = wallaby_text::read(flag).map_err(|source| {
             let file = flag.into();
             WebhookConfigError::Read { file, source }
         })?;

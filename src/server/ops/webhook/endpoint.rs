@@ -13,7 +13,7 @@ use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use url::{Position, Url};
 
-use wallaby_transport::{ClientTls, ClientTlsError};
+use wallaby_tls::{ClientTls, ClientTlsError};
 
 /// An HTTP or HTTPS receiver. Its `Debug` output omits secrets.
 #[derive(Clone)]
@@ -75,11 +75,10 @@ impl Endpoint {
         self.url.origin().ascii_serialization()
     }
 
-    /// The host and port to connect to.
-    pub(super) fn address(&self) -> (&str, u16) {
-        let host = self.url.host_str().unwrap_or_default();
-        let port = self.url.port_or_known_default().unwrap_or_default();
-        (host.trim_matches(['[', ']']), port)
+    /// The URL without its credentials.
+    pub(super) fn uri(&self) -> http::Result<http::Uri> {
+        let rest = &self.url[Position::BeforeHost..Position::AfterQuery];
+        Ok(format!("{}://{rest}", self.url.scheme()).parse()?)
     }
 
     /// Builds a request with a body of `bytes`. Credentials in the URL become Basic authentication.
@@ -104,12 +103,13 @@ impl Endpoint {
             return Ok(None);
         }
         let name = match self.tls.server_name.as_str() {
-            "" => self.address().0,
+            "" => self.url.host_str().unwrap_or_default(),
             name => name,
         };
-        let server_name = ServerName::try_from(name.to_owned());
+        ServerName::try_from(name.trim_matches(['[', ']']))
+            .map_err(|_| EndpointError::ServerName(name.to_owned()))?;
         Ok(Some(Tls {
-            server_name: server_name.map_err(|_| EndpointError::ServerName(name.to_owned()))?,
+            server_name: name.to_owned(),
             config: Arc::new(self.tls.config()?),
         }))
     }
@@ -124,7 +124,7 @@ impl fmt::Debug for Endpoint {
 /// What a TLS handshake with the receiver needs.
 #[derive(Clone)]
 pub(super) struct Tls {
-    pub(super) server_name: ServerName<'static>,
+    pub(super) server_name: String,
     pub(super) config: Arc<ClientConfig>,
 }
 

@@ -7,17 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
-use http::{Response, StatusCode};
+use http::{HeaderMap, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use wallaby_http_client::{Dialed, Purpose, dial, secure};
 
 use super::body::Body;
 use super::config::WebhookOptions;
@@ -54,6 +52,7 @@ pub(super) struct Sink {
 
 struct Connection {
     sender: SendRequest<UnsyncBoxBody<Bytes, io::Error>>,
+    proxy_headers: Option<HeaderMap>,
     /// Drives the connection, and closes it when dropped.
     _task: JoinSet<hyper::Result<()>>,
 }
@@ -106,31 +105,29 @@ impl Sink {
     }
 
     async fn connect(&mut self, endpoint: &Endpoint) -> Result<Connection, SendError> {
-        let stream = TcpStream::connect(endpoint.address()).await;
-        let stream = stream.map_err(SendError::Connect)?;
-        stream.set_nodelay(true).map_err(SendError::Connect)?;
+        let dialed = dial(&endpoint.uri()?, Purpose::Requests, |_| Ok(())).await;
+        let mut dialed = dialed.map_err(SendError::Connect)?;
         if self.tls.is_none() {
             let endpoint = endpoint.clone();
             self.tls =
                 wallaby_runtime::tasks::blocking::blocking(move || endpoint.load_tls()).await?;
         }
-        let Some(tls) = self.tls.clone() else {
-            return Connection::open(stream).await;
-        };
-        let secured = TlsConnector::from(tls.config).connect(tls.server_name, stream);
-        Connection::open(secured.await.map_err(SendError::Handshake)?).await
+        if let Some(tls) = self.tls.clone() {
+            let secured = secure(dialed.socket, &tls.server_name, tls.config).await;
+            dialed.socket = secured.map_err(SendError::Handshake)?;
+        }
+        Connection::open(dialed).await
     }
 }
 
 impl Connection {
-    async fn open(
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    ) -> Result<Self, SendError> {
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    async fn open(dialed: Dialed) -> Result<Self, SendError> {
+        let (sender, connection) = http1::handshake(TokioIo::new(dialed.socket)).await?;
         let mut task = JoinSet::new();
         task.spawn(connection);
         Ok(Self {
             sender,
+            proxy_headers: dialed.proxy_headers,
             _task: task,
         })
     }
@@ -142,7 +139,11 @@ impl Connection {
     ) -> Result<Response<Incoming>, SendError> {
         let bytes = body.bytes();
         let frames = StreamBody::new(body.into_stream().map_ok(Frame::data));
-        let request = endpoint.request(bytes, UnsyncBoxBody::new(frames))?;
+        let mut request = endpoint.request(bytes, UnsyncBoxBody::new(frames))?;
+        if let Some(headers) = self.proxy_headers.clone() {
+            *request.uri_mut() = endpoint.uri()?;
+            request.headers_mut().extend(headers);
+        }
         self.sender.ready().await?;
         Ok(self.sender.send_request(request).await?)
     }

@@ -50,7 +50,7 @@ impl Store {
     ) -> Result<Self, crate::Error> {
         let root = Path::parse(&archive.root);
         let root = root.map_err(|error| crate::Error::store(archive.root, error.into()))?;
-        let objects = ObjectClient::relayed(RemoteStore(Arc::new(transport)));
+        let objects = ObjectClient::plain(RemoteStore(Arc::new(transport)));
         Self::new(archive.backend, objects, root, archive.url)
     }
 }

@@ -193,7 +193,7 @@ impl<S: Sink> Export<'_, S> {
 
     /// The AUTOINCREMENT counter of one table. The destination may have counters of its own.
     fn sequence(&mut self, table: &Object) -> Result<(), S::Error> {
-        if table.kind != Kind::Table || !table.has_keyword("AUTOINCREMENT") {
+        if !table.has_counter() {
             return Ok(());
         }
         let row = [

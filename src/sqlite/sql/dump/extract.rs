@@ -18,7 +18,8 @@ use crate::load::private::{self, Origin};
 use crate::load::tables::check_names;
 use crate::load::validate::ValidationError;
 use crate::raw::Prepared;
-use crate::schema::{each_row, prepare, strings, text_of};
+use crate::schema::table_layout::{Column, TableLayout};
+use crate::schema::{each_row, identifier, prepare, strings, text_of};
 
 /// Why tables were not extracted.
 #[derive(Debug, thiserror::Error)]
@@ -68,14 +69,74 @@ pub fn extract_tables(from: &Path, names: &[String], into: &Path) -> Result<(), 
             copied.extend(content.map(|content| content.display_name().into_owned()));
         }
     }
+    Ok(export(&source, &copied, &mut create(&source, into)?)?)
+}
+
+/// Writes the rows of each table in `names` to a table of the new file `into`, which has the name
+/// at the same position in `copies`.
+///
+/// A copy has the columns, the primary key and the rowids. It has no other constraint, no index
+/// and no trigger, so that it can stand beside its original without affecting any table.
+///
+/// # Errors
+///
+/// As [`extract_tables`].
+pub fn extract_copies(
+    from: &Path,
+    (names, copies): (&[String], &[String]),
+    into: &Path,
+) -> Result<(), ExtractError> {
+    let source = open_immutable(from).map_err(ExtractError::failed)?;
+    let objects = Object::all(&source)?;
+    check_names(&objects, names)?;
+    let mut target = create(&source, into)?;
+    for (name, copy) in names.iter().zip(copies) {
+        for table in objects.iter().filter(|table| table.is_named(name)) {
+            check_pages(&source, table)?;
+        }
+        let layout = TableLayout::read(&source, name)?;
+        let (name, copy) = (identifier(name), identifier(copy));
+        target.statement(format!("CREATE TABLE {copy}{}", definition(&layout)).as_bytes())?;
+        let columns = layout.columns.iter().map(|column| identifier(&column.name));
+        let columns = Vec::from_iter(layout.rowid.map(str::to_owned).into_iter().chain(columns));
+        let columns = columns.join(",");
+        let rows = prepare(&source, format!("SELECT {columns} FROM {name}"))?;
+        target.rows(
+            format!("INSERT INTO {copy}({columns}) VALUES(").as_bytes(),
+            rows,
+        )?;
+    }
+    Ok(())
+}
+
+/// What follows the name in the definition of a copy.
+fn definition(layout: &TableLayout) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphabetic();
+    let column = |column: &Column| match column.declared_type.as_str() {
+        // Outside a strict table, this type would convert text to numbers.
+        "ANY" if layout.is_strict => identifier(&column.name),
+        plain if plain.bytes().all(is_plain) => format!("{} {plain}", identifier(&column.name)),
+        other => format!("{} {}", identifier(&column.name), identifier(other)),
+    };
+    let mut parts = Vec::from_iter(layout.columns.iter().map(column));
+    if !layout.primary_key.is_empty() {
+        let key = Vec::from_iter(layout.primary_key.iter().map(|name| identifier(name)));
+        parts.push(format!("PRIMARY KEY({})", key.join(", ")));
+    }
+    let options = layout.is_without_rowid.then_some(" WITHOUT ROWID");
+    format!("({}){}", parts.join(", "), options.unwrap_or_default())
+}
+
+/// Creates the file for what is extracted from `source`.
+fn create(source: &Connection, into: &Path) -> Result<FileSink, ExtractError> {
     File::create_new(into).map_err(ExtractError::failed)?;
     let target = private::open(into, Origin::Received, &Extensions::default(), TIMEOUT);
     let mut target = FileSink(target.map_err(ExtractError::failed)?);
     // With another page size, the leader would need space to convert the file.
-    let page_bytes = strings(&source, "PRAGMA page_size", &[])?.concat();
+    let page_bytes = strings(source, "PRAGMA page_size", &[])?.concat();
     target.statement(format!("PRAGMA page_size={page_bytes}").as_bytes())?;
     target.statement(b"PRAGMA foreign_keys=OFF")?;
-    Ok(export(&source, &copied, &mut target)?)
+    Ok(target)
 }
 
 /// A scan of a corrupt table can skip rows without an error, and the copy would look intact.

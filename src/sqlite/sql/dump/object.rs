@@ -87,6 +87,11 @@ impl Object {
         String::from_utf8_lossy(&self.name)
     }
 
+    /// Whether this is a table with AUTOINCREMENT.
+    pub(crate) fn has_counter(&self) -> bool {
+        self.kind == Kind::Table && self.has_keyword("AUTOINCREMENT")
+    }
+
     pub(super) fn has_keyword(&self, keyword: &str) -> bool {
         Tokens::new(&String::from_utf8_lossy(&self.sql)).any(|token| token.is_word(keyword))
     }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
 
+use crate::dump;
 use crate::failure::Failure;
 use crate::guard::pragmas::{self, is_on};
 use crate::load::validate::ValidationError;
@@ -67,6 +68,15 @@ impl Script {
             }
         }
         Ok(script)
+    }
+
+    /// If the file is a dump that says it has only some tables, returns their list.
+    #[must_use]
+    pub fn partial_tables(path: &Path) -> Option<String> {
+        // Running the script reports a file that cannot be read.
+        let first = Splitter::open(path).ok()?.next_statement().ok()??;
+        let tables = first.trim_start().strip_prefix(dump::PARTIAL)?;
+        tables.lines().next().map(str::to_owned)
     }
 
     /// Passes each statement to `execute`, which runs it on `connection` and returns whether the

@@ -1,17 +1,21 @@
 //! Copies selected tables from a SQLite file into the live database, one row at a time.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rusqlite::{Connection, ffi};
+use wallaby_pages::DatabaseImage;
 
-use crate::dump::{self, Object, Sink};
+use crate::dump::{self, DumpError, Object, Sink};
 use crate::failure::Failure;
 use crate::functions::extensions::Extensions;
 use crate::guard::authorizer::Mode;
 use crate::guard::value_limit::ValueLimit;
+use crate::load::difference::{self, TableDifference};
 use crate::load::validate::{ValidationError, from_database_error};
 use crate::raw::Prepared;
-use crate::schema::{each_row, identifier, prepare};
+use crate::schema::{each_row, identifier, prepare, strings, table_names, text_of};
 use crate::statement::Executor;
 use crate::statement::control::ParsedSchema;
 
@@ -69,12 +73,56 @@ impl Tables {
                 format!("table {name} already exists, and replacing it was not requested");
             return Err(Failure::new(ffi::SQLITE_ERROR, message));
         }
+        let counters = self.counters(connection)?;
         // Newest first: opening a virtual table may require an older table.
         for table in existing.iter().rev() {
             let name = identifier(&table.display_name());
             target.statement(format!("DROP TABLE IF EXISTS {name}").as_bytes())?;
         }
-        dump::export(&source, &self.names, &mut target)
+        dump::export(&source, &self.names, &mut target)?;
+        // Other tables, and the world outside, may know the ids that were given out since.
+        for table in Object::all(connection)?
+            .iter()
+            .filter(|it| it.has_counter())
+        {
+            let name = table.display_name();
+            if let Some(counter) = counters.get(&name.to_ascii_lowercase()) {
+                strings(connection, ADD_COUNTER, &[&name])?;
+                strings(connection, RAISE_COUNTER, &[&name, counter])?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts how the tables differ from those of `live`, whose `unused_path` must not exist.
+    ///
+    /// # Errors
+    ///
+    /// One of the databases cannot be read.
+    pub fn compare(
+        &self,
+        live: Arc<dyn DatabaseImage>,
+        unused_path: &Path,
+    ) -> Result<Vec<TableDifference>, DumpError> {
+        let source = dump::open(&self.path, &self.extensions)?;
+        let live = dump::open_either(unused_path, Some(live), &self.extensions)?;
+        let names = self.names.iter();
+        let differences = names.map(|name| difference::count(&source, &live, name));
+        Ok(differences.collect::<Result<_, _>>()?)
+    }
+
+    /// The AUTOINCREMENT counters of the selected tables, by their names in lower case.
+    fn counters(&self, connection: &Connection) -> Result<BTreeMap<String, String>, Failure> {
+        let mut counters = BTreeMap::new();
+        if table_names(connection)?.contains("sqlite_sequence") {
+            let all = "SELECT lower(name), max(seq) FROM main.sqlite_sequence GROUP BY 1";
+            each_row(connection, all, |row| {
+                counters.insert(text_of(row, 0), text_of(row, 1));
+                Ok::<(), Failure>(())
+            })?;
+        }
+        counters.retain(|table, _| self.names.iter().any(|it| it.eq_ignore_ascii_case(table)));
+        Ok(counters)
     }
 
     /// The names of the selected tables.
@@ -117,6 +165,12 @@ pub(crate) fn check_names(objects: &[Object], names: &[String]) -> Result<(), Va
     available.sort();
     Err(ValidationError::NoSuchTable { name, available })
 }
+
+/// A table that has never had a row has no counter yet.
+const ADD_COUNTER: &str = "INSERT INTO main.sqlite_sequence SELECT ?1, 0 \
+    WHERE NOT EXISTS (SELECT 1 FROM main.sqlite_sequence WHERE name = ?1)";
+const RAISE_COUNTER: &str =
+    "UPDATE main.sqlite_sequence SET seq = max(seq, CAST(?2 AS INTEGER)) WHERE name = ?1";
 
 struct Target<'a> {
     connection: &'a Connection,

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 /// A database's value of the pragma, as SQLite reports it: 0 is off, 1 is on, and 2 is `FAST`.
+/// Connections use `FAST` in place of off.
 #[derive(Debug, Default)]
 pub struct SecureDelete {
     committed: AtomicU8,

@@ -112,25 +112,26 @@ impl Settings {
             self.guard
                 .flags()
                 .changed
-                .set(Flags::SECURE_DELETE, self.secure_delete > 0);
+                .set(Flags::SECURE_DELETE, self.secure_delete == 1);
         }
         Ok(())
     }
 
-    /// Applies the database's `secure_delete`, but leaves it on if the session `is_secure`.
+    /// Applies the database's `secure_delete`, but leaves it on if the session `is_secure`. It is
+    /// at least `FAST`, which writes no additional page.
     fn use_secure_delete(
         &mut self,
         connection: &Connection,
         is_secure: bool,
     ) -> Result<(), Failure> {
-        let value = self.secure_delete_set.get().max(is_secure.into());
+        let is_on = is_secure || self.secure_delete_set.get() == 1;
+        let (value, name) = if is_on { (1, "ON") } else { (2, "FAST") };
         if self
             .guard
             .has_set_secure_delete
             .swap(false, Ordering::Relaxed)
             || value != self.secure_delete
         {
-            let name = ["OFF", "ON", "FAST"][usize::from(value)];
             connection.query_row(&format!("PRAGMA secure_delete={name}"), (), |_| Ok(()))?;
             self.secure_delete = value;
         }

@@ -189,13 +189,8 @@ impl Executor {
             return self.run_control(connection, keyword, scope);
         }
         text.next.first_parameter += prepared.parameter_count();
-        match self.run_metered(
-            connection,
-            &mut prepared,
-            single,
-            (text.statement, scope),
-            space,
-        )? {
+        let request = (text.statement, scope);
+        match self.run_metered(connection, &mut prepared, single, request, space)? {
             rows @ StatementResult::Rows(_) => text.rows = Some(rows),
             written if !self.was_read => text.add(keyword, &written, self.counters.current()),
             _ => {}

@@ -4,10 +4,11 @@
 //! therefore stays *pending* until the caller knows that its run was the final one.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Statistics;
+use super::{Statistics, Writes};
 use crate::results::reply::StatementResult;
 use crate::session::progress::Fallback;
 use crate::text::normalize::{self, normalize, normalize_invalid};
@@ -69,6 +70,8 @@ pub(super) struct Sample {
     pub(super) lock_ns: u64,
     pub(super) is_conflict: bool,
     pub(super) fallback: Option<&'static str>,
+    /// If the text has changed the database, the position of its request in the batch.
+    pub(super) written_by: Option<usize>,
 }
 
 impl Sample {
@@ -84,6 +87,7 @@ impl Sample {
             lock_ns: 0,
             is_conflict: false,
             fallback: None,
+            written_by: None,
         }
     }
 }
@@ -92,6 +96,8 @@ impl Sample {
 #[derive(Debug, Default)]
 pub(crate) struct Running {
     pub(crate) shape: Option<Shape>,
+    /// See [`Sample::written_by`].
+    pub(crate) written_by: Option<usize>,
     rows: u64,
     scan_steps: u64,
 }
@@ -106,6 +112,8 @@ pub(crate) struct Meter {
     pub(crate) is_writer: bool,
     pub(crate) running: Running,
     pending: Vec<Sample>,
+    /// The published statements that have written since [`Self::take_writes`].
+    writes: BTreeMap<u64, usize>,
     /// The last statement that was published.
     last: Option<Shape>,
     /// Since when an interactive transaction has held the write lock without running a statement.
@@ -178,6 +186,7 @@ impl Meter {
             lock_ns: if self.is_writer { elapsed_ns } else { 0 },
             is_conflict: false,
             fallback: None,
+            written_by: running.written_by,
         });
     }
 
@@ -237,6 +246,7 @@ impl Meter {
     pub(crate) fn publish_failed(&mut self) {
         for sample in &mut self.pending {
             sample.has_failed = true;
+            sample.written_by = None;
             sample.rows = 0;
         }
         self.publish();
@@ -246,9 +256,23 @@ impl Meter {
     pub(crate) fn publish(&mut self) {
         if !self.pending.is_empty() {
             self.statistics.record(&self.pending);
+            for sample in self.pending.iter().filter(|_| self.is_writer) {
+                if let Some(request) = sample.written_by.filter(|_| self.writes.len() < WRITES_MAX)
+                {
+                    self.writes.insert(sample.shape.id, request);
+                }
+            }
             self.last = self.pending.pop().map(|sample| sample.shape);
             self.rewind(0);
         }
+    }
+
+    /// Takes the published statements that have changed the database, if any.
+    pub(crate) fn take_writes(&mut self) -> Option<Writes> {
+        (!self.writes.is_empty()).then(|| Writes {
+            statistics: Arc::clone(&self.statistics),
+            requests: std::mem::take(&mut self.writes),
+        })
     }
 
     /// Publishes a segment of an interactive transaction, which keeps the write lock.
@@ -278,5 +302,7 @@ const SHOWN_BYTES_MAX: usize = 1000;
 const COLUMNS_MAX: usize = 1024;
 /// A longer request is published in parts, so a rerun counts some of its statements twice.
 const PENDING_MAX: usize = 1 << 15;
+/// More statements than the statistics of a database can hold.
+const WRITES_MAX: usize = 2048;
 /// Enough that an ordinary batch allocates nothing.
 const PENDING_RETAINED: usize = 256;

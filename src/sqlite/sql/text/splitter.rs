@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::text::tokens::{SemicolonScanner, Token, Tokens, is_blank};
 use wallaby_pages::{HeapCharge, Tenant};
+use wallaby_text::TextReader;
 
 const PIECE_BYTES: u64 = 256 << 10;
 
@@ -20,7 +21,7 @@ fn statement_bytes_max() -> u64 {
 
 /// A reader of the statements in a file.
 pub(crate) struct Splitter {
-    file: Take<BufReader<File>>,
+    file: Take<BufReader<TextReader<File>>>,
     /// The memory of the latest statement. Each named database can run a load at the same time.
     charges: Vec<HeapCharge>,
 }
@@ -28,7 +29,7 @@ pub(crate) struct Splitter {
 impl Splitter {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         Ok(Self {
-            file: BufReader::new(File::open(path)?).take(0),
+            file: BufReader::new(TextReader::new(File::open(path)?)).take(0),
             charges: Vec::new(),
         })
     }
@@ -72,7 +73,11 @@ impl Splitter {
             let start = text.len();
             while (&mut self.file)
                 .take(PIECE_BYTES)
-                .read_until(b';', &mut text)?
+                .read_until(b';', &mut text)
+                .map_err(|error| match error.kind() {
+                    ErrorKind::InvalidData => not_text(),
+                    _ => error,
+                })?
                 > 0
             {
                 self.charge()?;
@@ -93,9 +98,13 @@ impl Splitter {
         let text = String::from_utf8(text)
             .ok()
             .filter(|text| !text.contains('\0'));
-        let message = "the input is neither a SQLite file nor SQL in UTF-8";
-        text.ok_or_else(|| io::Error::new(ErrorKind::InvalidData, message))
+        text.ok_or_else(not_text)
     }
+}
+
+fn not_text() -> io::Error {
+    let message = "the input is neither a SQLite file nor SQL in UTF-8";
+    io::Error::new(ErrorKind::InvalidData, message)
 }
 
 /// Splits `sql` into statements, each with its semicolon and the comments before it. A trigger

@@ -120,6 +120,7 @@ impl Writer {
     /// Rolls back what was not committed, and discards the session's temporary objects.
     pub fn end_interactive(&mut self, connection: &Connection) {
         self.executor.meter.end_idle(false);
+        self.executor.meter.take_writes();
         self.executor.discard_suspended();
         // After a failure, the next transaction also fails and reports the error to its clients.
         if !connection.is_autocommit() {

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::data_mistakes::DataMistake;
 use super::init::{self, Init};
 use crate::cluster::{Formation, ProcessCluster};
 use crate::databases::{api, at, client};
@@ -27,6 +28,8 @@ pub enum Mistake {
     Rehearsal,
     /// The node loses its data, and the operator runs `init` on it and then on every other node.
     NeedlessInit(Init),
+    /// Data is damaged, and then repaired from the archive.
+    Data(DataMistake),
 }
 
 /// What a mistake leaves until it is corrected.
@@ -41,7 +44,7 @@ pub(super) struct Made {
 
 impl Mistake {
     /// Every mistake.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 14] = [
         Self::DifferingFlag,
         Self::MissingFlag,
         Self::ChangedArchive,
@@ -53,6 +56,9 @@ impl Mistake {
         Self::NeedlessInit(Init::New),
         Self::NeedlessInit(Init::Recover),
         Self::NeedlessInit(Init::Copy),
+        Self::Data(DataMistake::Update),
+        Self::Data(DataMistake::Delete),
+        Self::Data(DataMistake::PartialDump),
     ];
 
     pub(super) fn make(self, cluster: &mut ProcessCluster, node: usize) -> Made {
@@ -72,6 +78,7 @@ impl Mistake {
             }
             Self::MissingVolume => *wrong.last_mut().expect("no data directory") = path,
             Self::DeletedFiles(pattern) => delete_files(cluster, node, pattern),
+            Self::Data(mistake) => mistake.make_and_repair(cluster, dir.path()),
             Self::Rehearsal => has_clone = rehearse(&archive),
             Self::NeedlessInit(_) => {
                 disks::wipe(cluster.data_dir(node)).expect("failed to wipe the data directory");

@@ -17,7 +17,7 @@ fn age_decrypts_archive_across_key_rotation() {
     let archive = Archive::new();
     let [key, new, identities] =
         ["key", "new", "identities"].map(|it| archive.path(it).display().to_string());
-    printed(&run(&["keygen", &key])).unwrap();
+    printed(&run(&["archive", "keygen", &key])).unwrap();
     printed(&run(&["archive", "keygen", &new])).unwrap();
     let flags = ["-archive-key", &key];
     let mut cluster = archive.start(1, &flags);

@@ -97,22 +97,36 @@ impl<'a> Drill<'a> {
         String::new()
     }
 
-    /// Runs the next section. Then checks that no row is lost and that a new one is archived.
+    /// Runs the commands of the next section.
     #[track_caller]
-    fn follow(&mut self, title: &str) {
+    fn run(&mut self, title: &str) {
         let (found, text) = self.sections.remove(0);
         assert_eq!(found, title);
         for block in text.split("```bash\n").skip(1) {
-            for line in block.split("```").next().unwrap().lines() {
-                match line.split_once('=') {
-                    Some(("INDEX", value)) => {
-                        let index = self.sh(&format!("echo {value}")).trim().to_owned();
-                        self.variables.insert("INDEX", index);
-                    }
-                    _ => drop(self.sh(line)),
-                }
+            let block = block.split("```").next().unwrap();
+            for line in block.replace("\n    ", " ").lines() {
+                self.sh(line);
             }
         }
+    }
+
+    /// Sets `INDEX` to the commit that `wallaby top` names for a statement, once it is archived.
+    #[track_caller]
+    fn find_commit(&mut self, statement: &str) {
+        let top = self.sh("wallaby top --once --sort last");
+        let line = top.lines().find(|line| line.contains(statement)).unwrap();
+        let (_, index) = line.trim_end_matches(']').rsplit_once("index ").unwrap();
+        self.variables.insert("INDEX", index.to_owned());
+        self.sh(
+            "until rm -f check.db* && wallaby restore --index $INDEX --output check.db; \
+                 do sleep 0.5; done",
+        );
+    }
+
+    /// Runs the next section. Then checks that no row is lost and that a new one is archived.
+    #[track_caller]
+    fn follow(&mut self, title: &str) {
+        self.run(title);
         self.rows += 1;
         let rows = self.rows;
         self.sql(
@@ -153,6 +167,35 @@ impl<'a> Drill<'a> {
             fs::remove_dir_all(self.setup.path(dir)).unwrap();
         }
     }
+}
+
+/// The mistake changes 149 rows and deletes one. Some of them, and others, are written later.
+fn undo_mistake(drill: &mut Drill<'_>) {
+    let shell = |drill: &mut Drill<'_>, sql: &str| drill.sh(&format!("wallaby shell \"{sql}\""));
+    let setup = "ALTER TABLE orders RENAME TO kept;
+        CREATE TABLE orders(id INTEGER PRIMARY KEY, status, total);
+        INSERT INTO orders SELECT value, 'paid ' || value, 0 FROM generate_series(1, 200);
+        CREATE TABLE expected AS SELECT * FROM orders";
+    shell(drill, setup);
+    let mistake = "BEGIN; UPDATE orders SET status = 'cancelled' WHERE id < 150;
+        DELETE FROM orders WHERE id = 200; COMMIT";
+    shell(drill, mistake);
+    for table in ["orders", "expected"] {
+        let later = "UPDATE T SET status = 'shipped' WHERE id = 1; UPDATE T SET total = id;
+            UPDATE T SET total = 0 WHERE id = 200; UPDATE T SET status = 'cancelled' WHERE id = 160;
+            DELETE FROM T WHERE id IN (2, 170); INSERT INTO T VALUES(201, 'new', 1)";
+        shell(drill, &later.replace(" T ", &format!(" {table} ")));
+    }
+    drill.find_commit("UPDATE orders SET status = ? WHERE id < ?");
+    drill.run("Undo an accidental DELETE or UPDATE");
+    let [rows, expected] = ["orders", "expected"]
+        .map(|table| shell(drill, &format!("SELECT * FROM {table} ORDER BY id")));
+    assert_eq!(rows, expected);
+    assert_contains(&rows, "paid 149");
+    shell(
+        drill,
+        "DROP TABLE orders; ALTER TABLE kept RENAME TO orders",
+    );
 }
 
 /// A refresh discards what staging has written, and ends healthy.
@@ -197,16 +240,14 @@ fn runbook_works_against_s3() {
         Client::new(Duration::from_secs(30)),
     );
     drill.follow("Before an incident");
+    undo_mistake(&mut drill);
 
     drill.sql("localhost:4001", "DROP TABLE IF EXISTS orders");
     drill.sql(
         "localhost:4001",
         "CREATE TABLE IF NOT EXISTS later AS SELECT 7 AS v",
     );
-    drill.sh(
-        "until rm -f check.db* && wallaby restore \"$ARCHIVE\" check.db && \
-              sqlite3 check.db 'SELECT v FROM later'; do sleep 0.5; done",
-    );
+    drill.find_commit("DROP TABLE IF EXISTS orders");
     drill.follow("A table was dropped");
     assert_eq!(rows_in(&setup.path("before.db"), "orders"), [1]);
     assert_eq!(rows_in(&setup.path("check.db"), "later"), [7]);

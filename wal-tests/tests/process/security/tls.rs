@@ -366,7 +366,7 @@ fn invalid_http_tls_files_prevent_startup() {
 /// Runs a command against a server that presents the certificate of `pair` and signs with its key,
 /// whether or not they match. Returns the command's error, unless the handshake succeeds.
 fn handshake(pair: &CertificatePair, command: &mut Command) -> Result<(), String> {
-    let provider = wallaby_transport::crypto_provider();
+    let provider = wallaby_tls::crypto_provider();
     let certificate = CertificateDer::from_pem_slice(pair.certificate.as_bytes()).unwrap();
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
     let key = provider.key_provider.load_private_key(key).unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{BackupFormat, failed};
+use super::{BackupFormat, failed, free_pages};
 use wallaby_mutants::Bug;
 use wallaby_pages::DatabaseImage;
 use wallaby_runtime::config::DatabaseConfig;
@@ -17,6 +17,7 @@ use wallaby_store::data_dir::scratch::{
 };
 use wallaby_store::disk::space::reserve;
 use wallaby_store::snapshot::PinnedSnapshot;
+use wallaby_wal::Freelist;
 
 pub(super) struct Source {
     /// The copy, which exists only if there is no `snapshot`.
@@ -35,21 +36,7 @@ impl Source {
     ) -> Result<Self, RequestError> {
         let dir = &options.data_dir;
         let page_bytes = pinned.page_size().bytes();
-        let mode = match format {
-            BackupFormat::Wal => JournalMode::Wal,
-            _ => JournalMode::Delete,
-        };
-        let page_count = if wallaby_mutants::is(Bug::TrailingPagesBackedUp) {
-            pinned.page_count()
-        } else {
-            pinned.header_page_count().map_err(failed)?
-        };
-        let bytes = page_count.file_bytes(pinned.page_size());
-        let image = SnapshotImage {
-            pinned,
-            mode,
-            bytes,
-        };
+        let image = SnapshotImage::new(pinned, format)?;
         let mut source = Self {
             file: Scratch::name(dir).map_err(failed)?,
             bytes: image.bytes(),
@@ -176,14 +163,42 @@ impl Source {
 }
 
 /// A snapshot as a file in some journal mode.
-struct SnapshotImage {
+pub(super) struct SnapshotImage {
     pinned: PinnedSnapshot,
     mode: JournalMode,
     /// The size without the trailing pages of a load.
     bytes: u64,
+    /// The pages to blank.
+    freelist: Freelist,
 }
 
 impl SnapshotImage {
+    /// Blocks.
+    pub(super) fn new(pinned: PinnedSnapshot, format: &BackupFormat) -> Result<Self, RequestError> {
+        let mode = match format {
+            BackupFormat::Wal => JournalMode::Wal,
+            _ => JournalMode::Delete,
+        };
+        let page_count = if wallaby_mutants::is(Bug::TrailingPagesBackedUp) {
+            pinned.page_count()
+        } else {
+            pinned.header_page_count().map_err(failed)?
+        };
+        let freelist = match format {
+            BackupFormat::Sql(_) | BackupFormat::Vacuumed => Freelist::default(),
+            BackupFormat::Delete | BackupFormat::Wal => {
+                let read = |number: u32| pinned.pages(number.into(), 1);
+                free_pages::find(page_count.0, read).map_err(failed)?
+            }
+        };
+        Ok(Self {
+            bytes: page_count.file_bytes(pinned.page_size()),
+            pinned,
+            mode,
+            freelist,
+        })
+    }
+
     /// Passes the whole file to `visit` in runs, each with the bytes from its start to the end.
     fn each_run(&self, mut visit: impl FnMut(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
         let mut buffer = vec![0; RUN_BYTES];
@@ -210,6 +225,10 @@ impl DatabaseImage for SnapshotImage {
         let mut pages = Vec::from(self.pinned.pages(before + 1, count)?);
         if before == 0 {
             self.mode.set_in(&mut pages);
+        }
+        let first = u32::try_from(before + 1).map_err(io::Error::other)?;
+        for (page, number) in pages.chunks_mut(self.pinned.page_size().len()).zip(first..) {
+            self.freelist.blank(number, page);
         }
         let skipped = usize::try_from(skipped).expect("less than a page");
         buffer

@@ -253,6 +253,7 @@ impl Cluster {
                 replicas: voters.len(),
                 is_archived: true,
                 has_auto_backup: false,
+                awaits_first_write: false,
             },
             record: DatabaseRecord {
                 created_at: SystemTime::UNIX_EPOCH,

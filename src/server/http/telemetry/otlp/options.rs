@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wallaby_transport::ClientTls;
+use wallaby_tls::ClientTls;
 
 /// The settings of the OpenTelemetry exporter.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Uri;
 use hyper_util::rt::TokioIo;
 use opentelemetry_proto::tonic::collector::metrics::v1::{
     ExportMetricsServiceRequest, metrics_service_client::MetricsServiceClient,
@@ -14,13 +15,11 @@ use opentelemetry_proto::tonic::common::v1::InstrumentationScope;
 use opentelemetry_proto::tonic::metrics::v1::{Metric, ResourceMetrics, ScopeMetrics};
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, ScopeSpans, Span};
-use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Extensions, Request, Status};
+use wallaby_http_client::{Purpose, Socket, dial, secure};
+use wallaby_tls::ClientTls;
 
 use super::environment;
 use super::values::attribute;
@@ -153,7 +152,9 @@ impl Collector {
         Endpoint::from_shared(format!("{scheme}://{}", options.endpoint))?
             .user_agent(format!("{NAME}/{VERSION}"))?
             .connect_timeout(TIMEOUT)
-            .connect_with_connector(tower::service_fn(move |_| connect(options.clone())))
+            .connect_with_connector(tower::service_fn(move |url| {
+                connect(url, options.tls.clone())
+            }))
             .await
     }
 }
@@ -173,26 +174,19 @@ fn check_complete(rejected: i64, message: String) -> Result<(), ExportError> {
 }
 
 /// Opens a connection. tonic's own TLS would not reload renewed certificates.
-async fn connect(options: OtlpOptions) -> Result<TokioIo<Box<dyn Stream>>, tower::BoxError> {
-    let stream = TcpStream::connect(&options.endpoint).await?;
-    stream.set_nodelay(true)?;
-    let Some(tls) = options.tls else {
-        return Ok(TokioIo::new(Box::new(stream)));
+async fn connect(
+    url: Uri,
+    tls: Option<ClientTls>,
+) -> Result<TokioIo<Box<dyn Socket>>, tower::BoxError> {
+    let socket = dial(&url, Purpose::Stream, |_| Ok(())).await?.socket;
+    let Some(tls) = tls else {
+        return Ok(TokioIo::new(socket));
     };
-    let (host, _) = options.endpoint.rsplit_once(':').unwrap_or_default();
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
     let mut config = wallaby_runtime::tasks::blocking::blocking(move || tls.config()).await?;
     config.alpn_protocols = vec![H2.to_vec()];
-    let connector = TlsConnector::from(Arc::new(config));
-    Ok(TokioIo::new(Box::new(
-        connector.connect(name, stream).await?,
-    )))
+    let host = url.host().unwrap_or_default();
+    Ok(TokioIo::new(secure(socket, host, Arc::new(config)).await?))
 }
-
-/// A TCP stream, with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// tonic's own message is only "transport error".
 fn root_cause(error: &dyn Error) -> String {

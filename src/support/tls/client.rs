@@ -8,7 +8,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
 
 use super::pem::{self, PemError};
-use super::pki::system_root_store;
+use super::system_root_store;
 use super::verifiers::{NamedCertificateVerifier, NoServerVerification};
 
 /// How a client verifies a server, and identifies itself to it.
@@ -25,6 +25,13 @@ pub struct ClientTls {
     pub setting_names: [&'static str; 3],
 }
 
+/// Trusts the system's certificates.
+impl Default for ClientTls {
+    fn default() -> Self {
+        Self::trusting("", None)
+    }
+}
+
 /// Why TLS settings are unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientTlsError {
@@ -37,6 +44,17 @@ pub enum ClientTlsError {
 }
 
 impl ClientTls {
+    /// Trusts the certificates in `ca_file`, which `flag` names, or else the system's.
+    #[must_use]
+    pub fn trusting(flag: &'static str, ca_file: Option<&Path>) -> Self {
+        Self {
+            ca_file: ca_file.map(Path::to_owned),
+            identity: None,
+            verifies: true,
+            setting_names: [flag, "", ""],
+        }
+    }
+
     /// Reads the files and builds a configuration for TLS 1.2 and 1.3. Blocks.
     ///
     /// # Errors
@@ -44,7 +62,7 @@ impl ClientTls {
     pub fn config(&self) -> Result<ClientConfig, ClientTlsError> {
         let [ca_name, certificate_name, key_name] = self.setting_names;
         let rejected = |error| ClientTlsError::Identity(certificate_name, key_name, error);
-        let provider = crate::tls::crypto_provider();
+        let provider = crate::crypto_provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(rejected)?;

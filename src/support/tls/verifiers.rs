@@ -54,9 +54,11 @@ pub struct CommonNameClientVerifier {
 
 /// Wraps a server certificate verifier and also requires an exact common name.
 #[derive(Debug)]
-pub(super) struct CommonNameServerVerifier {
-    pub(super) verifier: Arc<dyn ServerCertVerifier>,
-    pub(super) common_name: String,
+pub struct CommonNameServerVerifier {
+    /// The wrapped verifier, which runs first.
+    pub verifier: Arc<dyn ServerCertVerifier>,
+    /// The required common name.
+    pub common_name: String,
 }
 
 /// Fails with an error that rustls sends as `access_denied`, so the peer can report the cause.
@@ -173,7 +175,7 @@ fn check_validity(
 
 /// Accepts every certificate; still checks that the server holds its private key.
 #[derive(Debug)]
-pub(crate) struct NoServerVerification(pub(crate) Arc<CryptoProvider>);
+pub struct NoServerVerification(pub Arc<CryptoProvider>);
 
 impl ServerCertVerifier for NoServerVerification {
     fn verify_server_cert(

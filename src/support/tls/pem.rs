@@ -39,7 +39,8 @@ fn describe(error: &pem::Error) -> String {
 /// # Errors
 /// Fails if the file is unreadable, malformed or contains no certificate.
 pub fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<_, _>>);
+    let text = wallaby_text::read(file).map_err(pem::Error::Io);
+    let read = text.and_then(|text| CertificateDer::pem_slice_iter(text.as_bytes()).collect());
     let found: Vec<_> = read.map_err(PemError::Read)?;
     if found.is_empty() {
         return Err(PemError::NoCertificate);
@@ -64,7 +65,9 @@ pub fn root_store(file: &Path) -> Result<RootCertStore, PemError> {
 /// # Errors
 /// [`PemError::NoPrivateKey`] if the file is unreadable, malformed or contains no key.
 pub fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, PemError> {
-    PrivateKeyDer::from_pem_file(file).map_err(PemError::NoPrivateKey)
+    let text = wallaby_text::read(file).map_err(pem::Error::Io);
+    text.and_then(|text| PrivateKeyDer::from_pem_slice(text.as_bytes()))
+        .map_err(PemError::NoPrivateKey)
 }
 
 /// Whether the certificate's subject has exactly one common name, equal to `wanted`.

@@ -1,10 +1,9 @@
-//! Connects ureq to https:// nodes with the TLS settings that the mount uses too.
+//! Connects ureq with the TLS settings that the asynchronous clients use too.
 //!
 //! ureq's own TLS accepts a list of CAs but no verifier, so it cannot trust a node's self-signed
 //! certificate.
 
 use std::io::{self, Read as _, Write as _};
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use rustls::pki_types::ServerName;
@@ -18,42 +17,35 @@ use ureq::unversioned::transport::{
     TcpConnector, Transport, TransportAdapter,
 };
 
-use wallaby_transport::{ClientTls, ClientTlsError};
+use wallaby_tls::{ClientTls, ClientTlsError};
 
-use crate::error::ConnectionError;
+/// The server has responded to a TLS handshake with something else.
+#[derive(Debug, thiserror::Error)]
+#[error("the server does not use TLS; use an http:// URL")]
+pub struct NotTls;
 
 /// The certificates that a client trusts. Clones share them.
 #[derive(Clone, Debug)]
-pub struct Tls {
+pub(crate) struct Tls {
     settings: ClientTls,
     config: Arc<OnceLock<Arc<ClientConfig>>>,
 }
 
 impl Tls {
-    /// Trusts the certificates in `ca_file`, which `flag` names, or else the system's trust store.
-    ///
-    /// # Errors
-    /// The file cannot be read, or contains no usable certificate.
-    pub fn new(flag: &'static str, ca_file: Option<&Path>) -> Result<Self, ClientTlsError> {
+    pub(crate) fn new(settings: ClientTls) -> Result<Self, ClientTlsError> {
         let tls = Self {
-            settings: ClientTls {
-                ca_file: ca_file.map(Path::to_owned),
-                identity: None,
-                verifies: true,
-                setting_names: [flag, "", ""],
-            },
+            settings,
             config: Arc::default(),
         };
-        // The system's trust store is slow to read, so it waits for the first https:// node.
-        if ca_file.is_some() {
+        // The system's trust store is slow to read, so it waits for the first https:// URL.
+        if tls.settings.ca_file.is_some() || tls.settings.identity.is_some() {
             tls.config()?;
         }
         Ok(tls)
     }
 
     /// A new pool of connections.
-    #[must_use]
-    pub fn agent(&self, config: Config) -> Agent {
+    pub(crate) fn agent(&self, config: Config) -> Agent {
         let connector = ConnectProxyConnector::default()
             .chain(TcpConnector::default())
             .chain(self.clone());
@@ -102,7 +94,7 @@ impl<In: Transport> Connector<In> for Tls {
 fn handshake_error(error: io::Error) -> ureq::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-            ureq::Error::Other(Box::new(ConnectionError::NotTls))
+            ureq::Error::Other(Box::new(NotTls))
         }
         _ => error.into(),
     }
@@ -119,6 +111,11 @@ impl Resolver for HostResolver {
         config: &Config,
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        // As in curl, such a name needs no DNS (RFC 6761 section 6.3).
+        let is_local = uri.host().is_some_and(|host| host.ends_with(".localhost"));
+        let local = uri.port().filter(|_| is_local);
+        let local = local.and_then(|port| format!("http://localhost:{port}").parse().ok());
+        let uri = local.as_ref().unwrap_or(uri);
         match DefaultResolver::default().resolve(uri, config, timeout) {
             Err(ureq::Error::Io(_)) => Err(ureq::Error::HostNotFound),
             resolved => resolved,
