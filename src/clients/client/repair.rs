@@ -1,12 +1,13 @@
 //! `wallaby restore --tables`: brings tables back in place of the live ones, or beside them.
 
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use wallaby_api::loads::Preview;
 use wallaby_api::remedy::{quote, quote_list};
 
-use crate::address::percent_encode;
+use crate::address::{percent_encode, split_database};
 use crate::cluster::Cluster;
 use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
@@ -84,7 +85,7 @@ impl Repair<'_> {
 
     /// Shows how many rows would change, and returns that as JSON.
     fn show_preview(&self, names: &[String], file: &Path) -> Value {
-        // A node of 0.6.0 ignores `dry_run`, and must then reject the load.
+        // With `replace=false`, even a node that does not know `dry_run` overwrites nothing.
         let path = format!(
             "/db/load?dry_run&replace=false&tables={}",
             percent_encode(&names.join(","))
@@ -132,18 +133,26 @@ impl Repair<'_> {
         status
             .map_or(true, |archive| archive.get("index").is_some())
             .then_some(())?;
-        let database = self.cluster.database_and_members().ok().and_then(|it| it.0);
-        let database = quote(database.as_deref().unwrap_or("default"));
-        let target = format!("--database {database}{}", typed_connection(self.connection));
+        let target = self.database_flag() + &typed_connection(self.connection);
         let restore = (!existing.is_empty()).then(|| {
             let (before, tables) = (index - 1, quote_list(existing));
-            format!("wallaby restore {target} --index {before} --tables {tables}")
+            format!("wallaby restore{target} --index {before} --tables {tables}")
         });
         let is_new = |name: &&String| !existing.iter().any(|it| it.eq_ignore_ascii_case(name));
         let drops = names.iter().filter(is_new).map(|name| {
             let drop = format!("DROP TABLE \"{}\"", name.replace('"', "\"\""));
-            format!("wallaby shell {target} {}", quote(&drop))
+            format!("wallaby shell{target} {}", quote(&drop))
         });
         Some(restore.into_iter().chain(drops).collect())
+    }
+
+    /// Names the database, unless only the credentials select it and the node does not tell.
+    fn database_flag(&self) -> String {
+        let node = self.cluster.node();
+        let name = split_database(&node).1.map(str::to_owned).or_else(|| {
+            let (name, _) = self.cluster.probe_members(Duration::from_secs(1)).ok()?;
+            Some(name.unwrap_or_else(|| "default".to_owned()))
+        });
+        name.map_or_else(String::new, |name| format!(" --database {}", quote(&name)))
     }
 }

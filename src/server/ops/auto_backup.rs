@@ -92,7 +92,7 @@ struct Task {
     is_writable: bool,
     /// Whether the backup at the configured path was seen to hold other data.
     had_conflict: bool,
-    /// Whether this leader knows that the store has a backup.
+    /// Whether this leader knows that the store has a backup of this cluster.
     has_backup: bool,
 }
 
@@ -206,12 +206,10 @@ impl Task {
         if !is_leader || !self.database.is_leader() {
             return Ok(None);
         }
-        if !self.options.is_timestamped {
-            // A backup that has disappeared is made again at once.
-            if self.has_backup && stored.is_none() && !self.had_conflict {
-                self.due = Instant::now();
-            }
-            self.has_backup = stored.is_some();
+        // A backup that has disappeared is made again at once.
+        if self.has_backup && stored.is_none() && !self.had_conflict && !self.options.is_timestamped
+        {
+            self.due = Instant::now();
         }
         let (cluster, index, started_empty) = self.database.archiving().provenance()?;
         let label = Label {
@@ -244,6 +242,9 @@ impl Task {
         };
         self.had_conflict |= conflict.is_some();
         let takes_over = decision == Decision::TakeOver;
+        if !self.options.is_timestamped {
+            self.has_backup = stored.is_some() && !takes_over;
+        }
         if !self.is_scheduled {
             self.schedule(&prefix, takes_over)?;
         }

@@ -341,14 +341,20 @@ impl BackupStore {
         if is_denied && self.may_read.get().is_none() {
             let path = self.sibling(".", ".probe");
             let probe = async {
-                if self.objects.head(&path).await.is_err() {
-                    self.objects.put(&path, PutPayload::new()).await?;
-                    self.objects.head(&path).await?;
+                match self.objects.head(&path).await {
+                    Ok(_) => Ok(true),
+                    // This store admits that an object is missing, so its denial is real.
+                    Err(object_store::Error::NotFound { .. }) => Ok(false),
+                    Err(_) => {
+                        self.objects.put(&path, PutPayload::new()).await?;
+                        self.objects.head(&path).await.map(|_| true)
+                    }
                 }
-                Ok(())
             };
-            let probed = self.runtime.block_on(probe);
-            probed.map_err(|source| self.failed(source))?;
+            let hides_missing = self.runtime.block_on(probe);
+            if !hides_missing.map_err(|source| self.failed(source))? {
+                return Ok(false);
+            }
             self.may_read.get_or_init(|| ());
         }
         Ok(is_denied || matches!(error, object_store::Error::NotFound { .. }))

@@ -111,6 +111,10 @@ impl ArchiveKey {
         !self.pairs()[0].is_derived
     }
 
+    pub(crate) fn has_derived_pair(&self) -> bool {
+        self.readings.iter().flatten().any(|pair| pair.is_derived)
+    }
+
     /// A key for each reading of the file.
     pub(crate) fn each_reading(&self) -> impl Iterator<Item = Self> {
         self.readings.iter().map(|pairs| {

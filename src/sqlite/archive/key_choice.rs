@@ -31,6 +31,12 @@ impl Store {
         self.key.as_ref().is_some_and(|key| !key.is_identity())
     }
 
+    /// Whether version 0.6.0 derives a key from the bytes of the key file.
+    #[must_use]
+    pub fn has_derived_reading(&self) -> bool {
+        self.key.as_ref().is_some_and(ArchiveKey::has_derived_pair)
+    }
+
     fn choose_reading(&self, key: &ArchiveKey) -> Result<usize, Error> {
         let root = self.moved_to(self.client.root.clone(), self.url());
         let mut mismatch = Error::NoIdentity;

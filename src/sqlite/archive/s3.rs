@@ -54,6 +54,14 @@ pub(crate) enum S3Error {
         variable: &'static str,
         other: String,
     },
+    #[error(
+        "it has its own access key and names no endpoint, but {variable} is {other}; name that \
+         endpoint, or unset the variable to use Amazon S3, as version 0.6.0 has done"
+    )]
+    Unnamed {
+        variable: &'static str,
+        other: String,
+    },
     #[error("the endpoint {0} must be an http:// or https:// URL")]
     Endpoint(String),
     #[error(transparent)]
@@ -103,9 +111,14 @@ impl S3Location {
             names.find_map(|name| Some((*name, variable(name)?)))
         };
         let set = first(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]);
+        // A key belongs to one store, which need not be that of the environment's key.
+        if let (Some(_), None, Some((variable, other))) = (&self.key, &self.endpoint, &set) {
+            let other = without_user(other);
+            return Err(S3Error::Unnamed { variable, other });
+        }
         let endpoint = (self.endpoint.clone())
             .or_else(|| Some(set.clone()?.1))
-            .or_else(|| profile.get("endpoint_url"));
+            .or_else(|| profile.get("endpoint_url").filter(|_| self.key.is_none()));
         let endpoint = endpoint.as_deref().map(parse_endpoint).transpose()?;
         if let (Some(given), Some((variable, other))) = (&endpoint, set)
             && parse_endpoint(&other).ok().as_ref() != Some(given)
@@ -341,5 +354,16 @@ mod tests {
             let shown = resolved.map_or_else(|error| error.to_string(), |it| it.to_string());
             assert!(shown.contains(expected), "{variables}: {shown}");
         }
+    }
+
+    #[test]
+    fn own_key_is_not_sent_to_the_endpoint_of_the_environment() {
+        let location = S3Location {
+            key: Some(Default::default()),
+            ..S3Location::default()
+        };
+        let variable = |name: &str| (name == "AWS_ENDPOINT_URL_S3").then(|| "https://a".into());
+        let resolved = location.resolve_with(variable);
+        assert!(matches!(resolved, Err(S3Error::Unnamed { .. })));
     }
 }

@@ -357,13 +357,18 @@ fn misplaced(context: &Context) -> Option<Problem> {
 }
 
 fn derived_key(context: &Context) -> Option<Problem> {
-    context.store.has_derived_key().then(|| {
+    // A node of 0.6.0 may have switched to the derived key in the middle of a timeline.
+    let applied = context.database.archiving().applied_state();
+    let version = applied.ok().and_then(|it| it.settings.cluster_version);
+    let may_have_switched =
+        version == Some(wallaby_wal::ClusterVersion::OLDEST) && context.store.has_derived_reading();
+    (context.store.has_derived_key() || may_have_switched).then(|| {
         Problem::warning(
             "--archive-key is no age identity, so the archive's key is derived from the exact \
              bytes of that file, including any byte order mark. Another copy may not restore the \
              archive",
-            "Run `wallaby archive identity FILE` with this node's file. Keep its output in place \
-             of your copy of the key, and use it as --archive-key.",
+            "Run `wallaby archive identity FILE` with this node's file. Keep its whole output in \
+             place of your copy of the key. Once all nodes are upgraded, use it as --archive-key.",
         )
     })
 }

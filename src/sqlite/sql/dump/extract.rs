@@ -115,6 +115,14 @@ fn definition(layout: &TableLayout) -> String {
     let column = |column: &Column| match column.declared_type.as_str() {
         // Outside a strict table, this type would convert text to numbers.
         "ANY" if layout.is_strict => identifier(&column.name),
+        // The copy of an `INTEGER PRIMARY KEY DESC` would become an alias of the rowid.
+        integer
+            if integer.eq_ignore_ascii_case("INTEGER")
+                && layout.has_key_index
+                && layout.primary_key == [column.name.as_str()] =>
+        {
+            format!("{} INT", identifier(&column.name))
+        }
         plain if plain.bytes().all(is_plain) => format!("{} {plain}", identifier(&column.name)),
         other => format!("{} {}", identifier(&column.name), identifier(other)),
     };

@@ -18,6 +18,8 @@ pub(crate) struct TableLayout {
     pub(crate) primary_key: Vec<String>,
     /// A name for the rowid that no column has, unless the table has no rowid.
     pub(crate) rowid: Option<&'static str>,
+    /// Whether the primary key has an index, so that it is no alias of the rowid.
+    pub(crate) has_key_index: bool,
     pub(crate) is_without_rowid: bool,
     pub(crate) is_strict: bool,
 }
@@ -42,7 +44,9 @@ impl TableLayout {
             let query = format!("SELECT 1 FROM pragma_table_list(?1) WHERE {option}");
             strings(connection, &query, &[table]).map(|found| !found.is_empty())
         };
+        let index = "SELECT 1 FROM pragma_index_list(?1) WHERE origin = 'pk'";
         let mut layout = Self {
+            has_key_index: !strings(connection, index, &[table])?.is_empty(),
             columns,
             primary_key: strings(connection, key, &[table])?,
             rowid: None,

@@ -151,6 +151,10 @@ fn copy_beside_the_table_changes_nothing_else() {
         assert_contains(&again, "--as overwrites nothing");
         shop.execute("DROP TABLE old1; DROP TABLE old2; DROP TABLE old3; DROP TABLE old4");
     }
+    shop.execute("CREATE TABLE down(k INTEGER PRIMARY KEY DESC); INSERT INTO down VALUES('a')");
+    shop.sh("wallaby backup b.db; wallaby restore --tables down --as old b.db")
+        .unwrap();
+    assert_eq!(shop.query("SELECT * FROM old"), json!([["a"]]));
     let uneven = shop.sh("wallaby restore --tables orders,tags --as old a.db");
     assert_contains(&uneven.unwrap_err(), "one new name for each");
 }

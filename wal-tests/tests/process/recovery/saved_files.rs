@@ -133,7 +133,7 @@ fn archive_keeps_the_key_that_was_derived_from_the_bytes_of_its_file() {
     wallaby(&["archive", "keygen", &key]).unwrap();
     let marked = format!("{BOM}{}", fs::read_to_string(&key).unwrap());
     fs::write(&key, marked).unwrap();
-    // The last identity is the only one that 0.6.0 takes from this file.
+    // The last identity is the only one that 0.6.0 takes from a file of one line.
     let identities = wallaby(&["archive", "identity", &key]).unwrap();
     fs::write(&derived, identities.lines().last().unwrap()).unwrap();
     let mut cluster = archive.start(1, &["-archive-key", &derived]);
