@@ -586,7 +586,10 @@ fn describe_failures(failures: &[(String, ConnectionError)]) -> String {
     let remedy = "start a node with `wallaby serve data`, or name a running one with --host";
     let failures = failures
         .iter()
-        .map(|(url, error)| format!("{url}: {error}"));
+        .map(|(url, error)| match wallaby_http_client::proxy_of(url) {
+            Some(proxy) => format!("{url}, through the proxy {proxy} (see no_proxy): {error}"),
+            None => format!("{url}: {error}"),
+        });
     Vec::from_iter(failures.chain(needs_remedy.then(|| remedy.to_owned()))).join("; ")
 }
 

@@ -164,8 +164,12 @@ fn restore(
     }
     let target = flags.point.target()?;
     let store = flags.point.source.store(url, connection, database)?;
-    let tree = load_timelines(&store)?;
+    let mut tree = load_timelines(&store)?;
     let timeline = flags.point.source.id();
+    // A running cluster archives a commit within seconds.
+    if let (Target::Index(index), None) = (target, url) {
+        await_index(&mut tree, timeline, index)?;
+    }
     if flags.list {
         return list(&store, &tree, timeline);
     }
@@ -340,6 +344,25 @@ fn restore_to_file(
     Ok(restored)
 }
 
+/// Waits a little for the archive to reach `index`. The restore reports it if that does not happen.
+fn await_index(
+    tree: &mut TimelineTree,
+    timeline: Option<TimelineId>,
+    index: u64,
+) -> Result<(), ClientError> {
+    for _ in 0..UPLOAD_POLLS {
+        let end = tree.choose(timeline).ok().and_then(|it| it.head);
+        if end.is_none_or(|end| end.index >= index) {
+            break;
+        }
+        std::thread::sleep(UPLOAD_POLL_INTERVAL);
+        tree.refresh()?;
+    }
+    Ok(())
+}
+
+const UPLOAD_POLLS: usize = 12;
+const UPLOAD_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
 const CAPTURE: &str = "Change data capture";
 const ENABLE_CAPTURE: &str = "wallaby changes enable";
 

@@ -110,7 +110,10 @@ fn read_section(
             // Indented lines are nested settings.
             let setting = line.split_once('=');
             let setting = setting.filter(|_| !line.starts_with([' ', '\t', '#', ';']));
-            settings.extend(setting.map(|(key, value)| (key.trim().into(), value.trim().into())));
+            settings.extend(setting.map(|(key, value)| {
+                let value = value.split(" #").next().unwrap_or_default();
+                (key.trim().to_ascii_lowercase(), value.trim().to_owned())
+            }));
         }
     }
     Ok(())

@@ -47,7 +47,7 @@ pub struct S3Location {
 pub(crate) enum S3Error {
     #[error(
         "it names the endpoint {given}, but {variable} is {other}; remove the one that is wrong. \
-         With AWS_ENDPOINT_URL_S3, version 0.6.0 has used that store"
+         Version 0.6.0 has preferred only AWS_ENDPOINT_URL_S3 to the location"
     )]
     Conflict {
         given: String,
@@ -62,6 +62,8 @@ pub(crate) enum S3Error {
         variable: &'static str,
         other: String,
     },
+    #[error("the AWS profile has `services`, which Wallaby does not read; name the endpoint")]
+    Services,
     #[error("the endpoint {0} must be an http:// or https:// URL")]
     Endpoint(String),
     #[error(transparent)]
@@ -119,6 +121,9 @@ impl S3Location {
         let endpoint = (self.endpoint.clone())
             .or_else(|| Some(set.clone()?.1))
             .or_else(|| profile.get("endpoint_url").filter(|_| self.key.is_none()));
+        if endpoint.is_none() && self.key.is_none() && profile.get("services").is_some() {
+            return Err(S3Error::Services);
+        }
         let endpoint = endpoint.as_deref().map(parse_endpoint).transpose()?;
         if let (Some(given), Some((variable, other))) = (&endpoint, set)
             && parse_endpoint(&other).ok().as_ref() != Some(given)
@@ -303,7 +308,7 @@ mod tests {
         let aws = home.path().join(".aws");
         fs::create_dir(&aws).unwrap();
         let config = "\u{feff}[default]\r\nregion = eu-west-1\r\n\
-            [profile backup]\nregion=eu-north-1\ns3 =\n  region = none\n\
+            [profile backup]\nREGION=eu-north-1 # near\ns3 =\n  region = none\n\
             endpoint_url = https://s3.here\n[profile sso]\nsso_session = a\n[profile bare]\n";
         let credentials = "# mine\n[default]\naws_access_key_id = A\naws_secret_access_key = B\n\
             [backup]\naws_access_key_id=C\naws_secret_access_key=D=\n\
@@ -321,7 +326,7 @@ mod tests {
                 "",
                 "S3, region eu-west-1, credentials of the profile def",
             ),
-            ("", "AWS_PROFILE=backup", "//s3.here, region eu-north-1"),
+            ("", "AWS_PROFILE=backup", "//s3.here, region eu-north-1,"),
             (
                 "",
                 "AWS_REGION=x AWS_ACCESS_KEY_ID=a",

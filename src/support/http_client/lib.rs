@@ -11,3 +11,4 @@ mod proxy;
 pub use client::{Client, Options};
 pub use connector::NotTls;
 pub use dial::{Dialed, Purpose, Socket, dial, secure};
+pub use proxy::proxy_of;

@@ -23,6 +23,13 @@ pub(crate) fn for_url(url: &Uri) -> io::Result<Option<Proxy>> {
     choose(url, |name| std::env::var(name).ok()).map_err(io::Error::other)
 }
 
+/// The host and the port of the proxy for `url`, for error messages.
+#[must_use]
+pub fn proxy_of(url: &str) -> Option<String> {
+    let proxy = for_url(&url.parse().ok()?).ok()??;
+    Some(format!("{}:{}", proxy.host(), proxy.port()))
+}
+
 fn choose(
     url: &Uri,
     variable: impl Fn(&str) -> Option<String>,

@@ -85,7 +85,10 @@ impl Splitter {
                     break;
                 }
             }
-            if text.len() == start || scanner.scan(&text[start..]).is_some() {
+            if text.len() == start {
+                check_line_ends(&text)?;
+                break;
+            } else if scanner.scan(&text[start..]).is_some() {
                 break;
             }
         }
@@ -100,6 +103,17 @@ impl Splitter {
             .filter(|text| !text.contains('\0'));
         text.ok_or_else(not_text)
     }
+}
+
+/// Rejects the end of a file if a comment has swallowed its lines, because only LF ends a comment.
+fn check_line_ends(rest: &[u8]) -> io::Result<()> {
+    let comment = rest.windows(2).position(|pair| pair == b"--");
+    if comment.is_some_and(|at| rest[at..].trim_ascii().contains(&b'\r')) && !rest.contains(&b'\n')
+    {
+        let message = "the lines end with a CR alone; convert them to LF or CR LF";
+        return Err(io::Error::new(ErrorKind::InvalidData, message));
+    }
+    Ok(())
 }
 
 fn not_text() -> io::Error {

@@ -188,7 +188,7 @@ fn top_names_the_commit_of_a_mistake_and_the_repair_can_be_undone() {
     assert_eq!(shop.query(totals), json!([[10], [20], [30]]));
     let undo = output.lines().filter(|line| line.starts_with("wallaby "));
     for line in undo {
-        when_archived(&mut shop, &line.replace("restore", "restore --yes"));
+        shop.sh(&line.replace("restore", "restore --yes")).unwrap();
     }
     assert_eq!(shop.query(totals), json!([[0], [0], [0], [null]]));
     let tags = shop.query("SELECT count(*) FROM sqlite_schema WHERE name = 'tags'");

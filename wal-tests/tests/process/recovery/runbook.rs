@@ -169,7 +169,8 @@ impl<'a> Drill<'a> {
     }
 }
 
-/// The mistake changes 149 rows and deletes one. Some of them, and others, are written later.
+/// The mistake changes 149 rows and deletes one, in a commit that has another deletion too. Some
+/// of those rows, and others, are written later.
 fn undo_mistake(drill: &mut Drill<'_>) {
     let shell = |drill: &mut Drill<'_>, sql: &str| drill.sh(&format!("wallaby shell \"{sql}\""));
     let setup = "ALTER TABLE orders RENAME TO kept;
@@ -178,12 +179,12 @@ fn undo_mistake(drill: &mut Drill<'_>) {
         CREATE TABLE expected AS SELECT * FROM orders";
     shell(drill, setup);
     let mistake = "BEGIN; UPDATE orders SET status = 'cancelled' WHERE id < 150;
-        DELETE FROM orders WHERE id = 200; COMMIT";
+        DELETE FROM orders WHERE id IN (149, 199); COMMIT";
     shell(drill, mistake);
     for table in ["orders", "expected"] {
         let later = "UPDATE T SET status = 'shipped' WHERE id = 1; UPDATE T SET total = id;
-            UPDATE T SET total = 0 WHERE id = 200; UPDATE T SET status = 'cancelled' WHERE id = 160;
-            DELETE FROM T WHERE id IN (2, 170); INSERT INTO T VALUES(201, 'new', 1)";
+            UPDATE T SET total = 0 WHERE id = 149; UPDATE T SET status = 'cancelled' WHERE id = 160;
+            DELETE FROM T WHERE id IN (2, 170, 199); INSERT INTO T VALUES(201, 'new', 1)";
         shell(drill, &later.replace(" T ", &format!(" {table} ")));
     }
     drill.find_commit("UPDATE orders SET status = ? WHERE id < ?");

@@ -85,6 +85,10 @@ fn sql_and_the_file_of_auto_restore_give_the_same_rows() {
             command(&cluster, &["shell", "DELETE FROM t"]);
         }
     }
+    let classic = text_of(&archive.path("cr.sql"));
+    fs::write(&classic, "SELECT 1;\r-- note\rDROP TABLE t;\r").unwrap();
+    let error = wallaby(&["import", "-host", cluster.address(0), &classic]);
+    assert_contains(&error.unwrap_err(), "a CR alone");
     let file = json!({"version": 1, "type": "file",
                       "sub": {"dir": archive.path(""), "name": "a.sql"}});
     for bytes in savings(&file.to_string()) {
