@@ -270,8 +270,8 @@ fn restore_in_place(
     let restored: wallaby_api::databases::Restored = cluster.decode(&reply)?;
     let position = escape_line(&restored.undo.position);
     print_line(format_args!(
-        "Restored database {name}. To undo that, run:\nwallaby database restore {name} --position \
-         {position}{}",
+        "Restored database {name}. To undo that, run:\nwallaby database restore {name}{} \
+         --position {position}",
         typed_connection(connection)
     ));
     Ok(reply)

@@ -36,7 +36,7 @@ impl Consumers {
             archive.as_str(),
             "-archive-pages-int=3s",
             "-archive-copy-int=20s",
-            "-archive-keep=1m",
+            "-archive-keep=60s",
         ];
         for node in 0..cluster.size() {
             cluster

@@ -36,7 +36,7 @@ fn execute(cluster: &ProcessCluster, sql: &str) {
         .expect_success();
 }
 
-/// The value in each backup whose name has this prefix, sorted.
+/// The value in each backup whose name has this prefix, sorted. Generations do not count.
 fn values(dir: &Path, prefix: &str) -> Vec<i64> {
     let names = fs::read_dir(dir)
         .unwrap()
@@ -49,7 +49,7 @@ fn values(dir: &Path, prefix: &str) -> Vec<i64> {
             .unwrap()
     };
     let mut values: Vec<_> = names
-        .filter(|it| it.starts_with(prefix) && it.ends_with("db"))
+        .filter(|it| it.starts_with(prefix) && it.ends_with("db") && !it.starts_with("day"))
         .map(read)
         .collect();
     values.sort_unstable();

@@ -91,8 +91,8 @@ fn every_backup_format_is_valid() {
 
     let sql = download(&cluster, 0, "?fmt=sql&tables=foo");
     assert_eq!(sql.content_type, "application/sql");
-    let expected = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nCREATE TABLE foo (name text);\n\
-         COMMIT;\n";
+    let expected = "-- Partial dump. Tables: foo\nPRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n\
+         CREATE TABLE foo (name text);\nCOMMIT;\n";
     assert_eq!(String::from_utf8(sql.bytes).unwrap(), expected);
     let all = download(&cluster, 0, "?fmt=sql");
     let loaded = Connection::open_in_memory().unwrap();

@@ -223,7 +223,7 @@ fn invalid_certificate_file_fails_startup() {
         ),
         (
             json!({ "cert_file": files.certificate, "key_file": files.authority }),
-            "has no private key",
+            "no PEM private key",
         ),
     ] {
         let flags = store.flags_with(|all| all["tls_config"] = config);

@@ -330,7 +330,7 @@ fn rehearsal_notices_the_commits_of_a_cluster_that_it_cannot_reach() {
     let archive = Archive::new();
     let (cluster, _) = production(&archive, 1);
     let key = archive.path("cluster.key").display().to_string();
-    printed(&run(&["archive", "keygen", &key])).unwrap();
+    printed(&run(&["keygen", &key])).unwrap();
     let mut rehearsal = archive.prepare(
         1,
         &["-cluster-name=production", OPEN_USERS, "-cluster-key", &key],
