@@ -91,7 +91,16 @@ fn restore_brings_back_a_dropped_table() {
             json!([[2]])
         );
         node.command(&[restore, &["--yes"]].concat()).unwrap();
-        assert_eq!(node.backup("fmt=sql&tables=t"), expected);
+        // Only the counter keeps its later value.
+        let [dump, expected] = [&node.backup("fmt=sql&tables=t"), &expected].map(|dump| {
+            let lines = std::str::from_utf8(dump).unwrap().lines();
+            Vec::from_iter(
+                lines
+                    .filter(|it| !it.contains("sqlite_sequence"))
+                    .map(str::to_owned),
+            )
+        });
+        assert_eq!(dump, expected);
         assert_eq!(
             node.rows("SELECT v FROM words('old OR new')"),
             json!([["old"]])
