@@ -68,15 +68,15 @@ fn every_numeric_setting_takes_effect_or_is_rejected() {
 #[test]
 fn secure_delete_outlasts_its_client_and_its_leader() {
     let mut cluster = ProcessCluster::start(3, &Formation::Expect, &[]);
-    let leaves_secret = |address: &str| {
+    let leaves_secret = |cluster: &mut ProcessCluster, address: &str| {
         execute(
             address,
             "default",
             "CREATE TABLE t AS SELECT printf('%.*c', 50000, 'Q') AS v",
         );
         Stream::new().execute(address, "DROP TABLE t").unwrap();
-        let backup = databases::client().download(address, "/db/backup").unwrap();
-        backup.bytes.windows(8).any(|bytes| bytes == b"QQQQQQQQ")
+        let file = cluster.assert_identical();
+        file.bytes.windows(8).any(|bytes| bytes == b"QQQQQQQQ")
     };
     let leader = cluster.wait_leader();
     let address = &cluster.address((leader + 1) % 3).to_owned();
@@ -92,9 +92,10 @@ fn secure_delete_outlasts_its_client_and_its_leader() {
     secure.execute(address, "COMMIT").unwrap();
     cluster.kill(leader);
     cluster.wait_leader_other_than(leader);
-    assert!(!leaves_secret(address));
+    cluster.start_node(leader);
+    assert!(!leaves_secret(&mut cluster, address));
     execute(address, "default", "PRAGMA secure_delete = OFF");
-    assert!(leaves_secret(address));
+    assert!(leaves_secret(&mut cluster, address));
     assert_eq!(
         secure
             .execute(address, "PRAGMA secure_delete")
