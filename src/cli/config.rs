@@ -52,8 +52,6 @@ pub(crate) struct ServeConfig {
     pub(crate) maintenance: MaintenanceOptions,
     /// The rqlited flags that were given but have no effect.
     pub(crate) ignored_flags: Vec<IgnoredFlag>,
-    /// The flags that still work but are no longer documented, each with its replacement.
-    pub(crate) deprecated_flags: Vec<(&'static str, &'static str)>,
     /// Whether to exit after reading the configuration files.
     pub(crate) only_checks: bool,
     /// The ID of the parent process, if this process must be killed when that one exits.
@@ -141,9 +139,6 @@ impl ServeConfig {
             log,
             maintenance: flags.timing.maintenance(),
             ignored_flags,
-            deprecated_flags: Vec::from_iter(
-                flags.stores.deprecated().chain(flags.member.deprecated()),
-            ),
             only_checks: flags.check_config,
             die_with_parent: flags.die_with_parent,
         })

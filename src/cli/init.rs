@@ -1,5 +1,5 @@
-//! A node's part of `wallaby init` that concerns the source of the cluster's data, and the rule for
-//! when a node may start a cluster without that command.
+//! A node's part of `wallaby init` that concerns the source of the cluster's data, and the facts
+//! about the archives from which it decides whether to start a cluster without that command.
 //!
 //! A source is saved in the data directory, and from then on acts like `--auto-restore`. The node
 //! can therefore restart during the restore, and can fetch a deleted named database weeks later.
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use wallaby_api::init::{ArchiveSummary, Purpose, Source};
 use wallaby_archive::{ArchiveKey, ClusterName, Origin, Store, TimelineTree};
 use wallaby_archive::{redact, timestamp};
+use wallaby_replica::order::Order;
 use wallaby_replica::write_durably;
-use wallaby_runtime::config::bootstrap::{
-    ArchiveFacts, Initializer, InitializerError, StartPolicy,
-};
+use wallaby_runtime::config::bootstrap::{ArchiveFacts, Initializer, InitializerError};
+use wallaby_runtime::start::{Archive, SourceArchive};
 use wallaby_wal::CommitTime;
 
 use crate::cli::backup_config::{self, RestoreFrom};
@@ -59,12 +59,6 @@ pub(crate) enum SourceError {
     MissingAuth,
     #[error("a cluster still writes to {0}; stop it, or make a copy with --copy")]
     StillWritten(String),
-    #[error(
-        "{0} has the key that signs tokens, and this node cannot tell whether it is to replace the \
-         cluster that wrote it. If so, run `wallaby init --recover URL`; for a copy, run `wallaby \
-         init --copy URL` on nodes with another --archive"
-    )]
-    UnknownPurpose(String),
 }
 
 /// What a node needs to continue with a source after a restart.
@@ -89,23 +83,14 @@ enum KeyChoice {
     Saved,
 }
 
-/// What the flags make a cluster start from if no operator says otherwise.
-pub(crate) enum UnattendedStart {
-    /// There is no `--auto-restore`, or its optional backup is missing.
-    Empty,
-    /// This archive, which may be meant for a recovery or for a copy.
-    Archive(Store),
-    /// A backup, or an archive whose purpose is known.
-    Decided,
-}
-
 /// Checks and saves the source that `wallaby init` names, and hands it to the restorer.
 pub(crate) struct SourceInitializer {
     pub(crate) data_dir: PathBuf,
     pub(crate) archive_key: Option<PathBuf>,
     pub(crate) cluster_name: Option<ClusterName>,
     pub(crate) restorer: Arc<Restorer>,
-    pub(crate) unattended: UnattendedStart,
+    /// The archive of `--auto-restore`, which may be meant for a recovery or for a copy.
+    pub(crate) unattended: Option<Store>,
     /// The Raft addresses of this node and of those in `--join`.
     pub(crate) raft_addrs: Vec<String>,
     /// Held while a source is saved, which continues when its request is cancelled and repeated.
@@ -127,7 +112,8 @@ impl Initializer for SourceInitializer {
     fn prepare(&self, source: Option<&Source>) -> Result<(), InitializerError> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
         // An interrupted request may have left another source.
-        for name in [wallaby_ops::RESTORE_PENDING, SOURCE_FILE, KEY_FILE] {
+        Order::update(&self.data_dir, |order| order.restores = false)?;
+        for name in [SOURCE_FILE, KEY_FILE] {
             let file = self.data_dir.join(name);
             match fs::remove_file(&file) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -140,7 +126,7 @@ impl Initializer for SourceInitializer {
                 write_durably(&self.data_dir, KEY_FILE, key.as_bytes())?;
             }
             write_durably(&self.data_dir, SOURCE_FILE, &serde_json::to_vec(&saved)?)?;
-            write_durably(&self.data_dir, wallaby_ops::RESTORE_PENDING, &[])?;
+            Order::update(&self.data_dir, |order| order.restores = true)?;
         }
         fs::File::open(&self.data_dir)?.sync_all()?;
         let config = saved_restore(&self.data_dir, self.archive_key.as_deref())?;
@@ -156,46 +142,33 @@ impl Initializer for SourceInitializer {
             })
     }
 
-    fn start_policy(&self) -> StartPolicy {
-        let checked = match &self.unattended {
-            UnattendedStart::Empty => self.check_own_archive_is_empty(),
-            UnattendedStart::Archive(store) => self.check_purpose_is_clear(store),
-            UnattendedStart::Decided => Ok(()),
+    fn read_archives(&self) -> Result<(Archive, Option<SourceArchive>), InitializerError> {
+        let own = match &self.restorer.archive {
+            Some(own) if own.has_data()? => Archive::Used(own.url().to_owned()),
+            _ => Archive::Empty,
         };
-        match checked {
-            Ok(()) => StartPolicy::Unattended,
-            Err(
-                error @ (SourceError::UsedArchive(_)
-                | SourceError::UnknownPurpose(_)
-                | SourceError::StillWritten(_)),
-            ) => StartPolicy::AwaitsInit(format!("this node has no data, and waits: {error}")),
-            Err(error) => StartPolicy::Unknown(format!(
-                "this node has no data, and starts no cluster until it can read the archive: \
-                 {error}"
-            )),
-        }
+        let source = self.unattended.as_ref().map(|it| self.describe(it));
+        Ok((own, source.transpose()?))
     }
 }
 
 impl SourceInitializer {
     /// A recovery and a copy differ only in their tokens, which only named databases have. A start
     /// is clearly a recovery if it continues the archive with the same URL, name and address.
-    fn check_purpose_is_clear(&self, source: &Store) -> Result<(), SourceError> {
+    fn describe(&self, source: &Store) -> Result<SourceArchive, SourceError> {
         let is_own = self.restorer.archive.as_ref().map(Store::url) == Some(source.url());
-        if is_own {
-            check_unwritten(source)?;
-        }
-        if source.database_ids()?.is_empty() {
-            return Ok(());
-        }
-        if is_own
-            && ClusterName::of(source)? == self.cluster_name
-            && !Origin::of(source)?.is_some_and(|origin| origin.is_copied_to(source))
-            && last_writer(source)?.is_some_and(|(_, addr)| self.raft_addrs.contains(&addr))
-        {
-            return Ok(());
-        }
-        Err(SourceError::UnknownPurpose(source.url().to_owned()))
+        let is_written = is_own && is_written(source)?;
+        let is_purpose_clear = source.database_ids()?.is_empty()
+            || (is_own
+                && ClusterName::of(source)? == self.cluster_name
+                && !Origin::of(source)?.is_some_and(|origin| origin.is_copied_to(source))
+                && last_writer(source)?.is_some_and(|(_, addr)| self.raft_addrs.contains(&addr)));
+        Ok(SourceArchive {
+            url: source.url().to_owned(),
+            is_own,
+            is_written,
+            is_purpose_clear,
+        })
     }
 
     fn location(&self, source: &Source) -> Result<String, SourceError> {
@@ -261,15 +234,9 @@ impl SourceInitializer {
     }
 
     fn check_own_archive_is_empty(&self) -> Result<(), SourceError> {
-        let Some(own) = &self.restorer.archive else {
-            return Ok(());
-        };
-        match TimelineTree::load(own) {
-            Ok(tree) if tree.is_empty() && own.database_ids()?.is_empty() => Ok(()),
-            Ok(_) | Err(wallaby_archive::Error::Key { .. }) => {
-                Err(SourceError::UsedArchive(own.url().to_owned()))
-            }
-            Err(error) => Err(error.into()),
+        match &self.restorer.archive {
+            Some(own) if own.has_data()? => Err(SourceError::UsedArchive(own.url().to_owned())),
+            _ => Ok(()),
         }
     }
 
@@ -289,7 +256,9 @@ impl SourceInitializer {
             if !is_decided && Origin::of(store)?.is_some_and(|origin| origin.requires_login) {
                 return Err(SourceError::MissingAuth);
             }
-            check_unwritten(store)?;
+            if is_written(store)? {
+                return Err(SourceError::StillWritten(store.url().to_owned()));
+            }
         }
         Ok(ArchiveFacts {
             summary: ArchiveSummary {
@@ -324,7 +293,7 @@ pub(crate) fn saved_restore(
     data_dir: &Path,
     archive_key: Option<&Path>,
 ) -> Result<Option<RestoreConfig>, SourceError> {
-    let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
+    let is_pending = Order::load(data_dir)?.restores;
     let saved = match SavedSource::read(data_dir) {
         Err(error) if !is_pending => {
             tracing::warn!(%error, "ignoring the record of the cluster's source");
@@ -363,16 +332,14 @@ fn last_writer(store: &Store) -> Result<Option<(u128, String)>, SourceError> {
     Ok(addr.map(|addr| (state.cluster.0, addr)))
 }
 
-/// Fails if a cluster is seen to write to the archive.
-fn check_unwritten(store: &Store) -> Result<(), SourceError> {
+/// Whether a cluster is seen to write to the archive.
+fn is_written(store: &Store) -> Result<bool, SourceError> {
     let before = last_commit(store)?;
-    if Duration::from_micros(timestamp::now().0.saturating_sub(before.0)) < RECENT {
-        thread::sleep(UPLOAD_WAIT);
-        if last_commit(store)? != before {
-            return Err(SourceError::StillWritten(store.url().to_owned()));
-        }
+    if Duration::from_micros(timestamp::now().0.saturating_sub(before.0)) >= RECENT {
+        return Ok(false);
     }
-    Ok(())
+    thread::sleep(UPLOAD_WAIT);
+    Ok(last_commit(store)? != before)
 }
 
 /// The time of the newest commit of the default database and a sample of the named ones.

@@ -20,9 +20,6 @@ pub(crate) struct MemberFlags {
     /// to the nodes near the application.
     #[arg(long, value_name = "N", default_value_t = 0)]
     leader_priority: u8,
-    /// Deprecated: a node without data joins, restores, or waits for `wallaby init`.
-    #[arg(long, hide = true)]
-    pub(crate) cluster_exists: bool,
     /// Start at a new address with a data directory that was copied from a crashed node. The
     /// original must never start again.
     #[arg(long)]
@@ -47,18 +44,11 @@ pub(crate) struct MemberFlags {
 }
 
 impl MemberFlags {
-    /// The deprecated flag and its replacement, if it was given.
-    pub(crate) fn deprecated(&self) -> Option<(&'static str, &'static str)> {
-        let replacement = "a --join list that includes the node itself, and no --bootstrap-expect";
-        (self.cluster_exists).then_some(("cluster-exists", replacement))
-    }
-
     /// Copies the flags into the node's options.
     pub(crate) fn apply(&self, host: &mut HostConfig) {
         host.leader_priority = self.leader_priority;
         host.database.replica = self.raft_non_voter;
         host.database.is_move_confirmed = self.confirm_move;
-        host.database.cluster_exists = self.cluster_exists;
         host.database.rejoins = self.rejoin;
         host.database.stops_when_removed = self.raft_remove_shutdown;
         host.database.leaves_on_close = self.raft_cluster_remove_shutdown;

@@ -12,10 +12,10 @@ use tokio::time::{timeout, timeout_at};
 use wallaby_host::Host;
 use wallaby_http::Report;
 use wallaby_ops::{
-    Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook,
-    mark_restore_pending, peers_file,
+    Discovery, DiscoveryError, Maintenance, PeersFileError, Reporter, Webhook, peers_file,
 };
 use wallaby_platform::{ServiceState, Signal};
+use wallaby_replica::order::Order;
 use wallaby_replica::take_data_dir;
 use wallaby_sql::STACK_BYTES;
 use wallaby_transport::FileWatcher;
@@ -121,7 +121,9 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
     if let Some(parent) = config.die_with_parent {
         die_with(parent)?;
     }
-    warn_of_old_flags(&config);
+    for IgnoredFlag { flag, reason } in &config.ignored_flags {
+        tracing::warn!(flag, reason, "ignoring a flag");
+    }
     let time_zone = TimeZone::local().map_err(ServeError::TimeZone)?;
     time_zone.check_variable();
     let mut http = load_credentials(&mut config)?;
@@ -150,9 +152,7 @@ pub(crate) fn run(mut config: ServeConfig) -> Result<(), ServeError> {
         take_data_dir(&config.host.node, &config.host.database)?;
     }
     if stores.restores() {
-        let what = "cannot record the pending --auto-restore in the data directory";
-        let noted = mark_restore_pending(&config.data_dir);
-        noted.map_err(|source| ServeError::System { what, source })?;
+        Order::update(&config.data_dir, |order| order.restores = true)?;
     }
     config.host.database.extensions = extensions::open(&config.extensions, &config.data_dir)?;
     config.host.compared_settings = compared_settings::of(&config, &http.options, &time_zone);
@@ -194,15 +194,6 @@ fn load_credentials(config: &mut ServeConfig) -> Result<LoadedHttpConfig, ServeE
     Ok(config.http.load()?)
 }
 
-fn warn_of_old_flags(config: &ServeConfig) {
-    for IgnoredFlag { flag, reason } in &config.ignored_flags {
-        tracing::warn!(flag, reason, "ignoring a flag");
-    }
-    for (flag, replacement) in &config.deprecated_flags {
-        tracing::warn!("--{flag} is deprecated, and still works; its replacement is {replacement}");
-    }
-}
-
 /// Why a node has closed without an error.
 enum Ending {
     Stopped,
@@ -236,13 +227,12 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
     }
     let stores = Stores::open(
         settings,
-        &config.data_dir,
+        (&config.data_dir, Order::load(&config.data_dir)?.restores),
         config.maintenance,
         &mut config.host,
     )?;
     let database = &mut config.host.database;
     database.awaits_restore = stores.restores();
-    database.awaits_init |= database.cluster_exists && !database.awaits_restore;
     let mut raft_addrs = database.join.clone();
     raft_addrs.push(config.host.node.advertised_raft_addr().to_owned());
     database.initializer = Some(Arc::new(SourceInitializer {
@@ -250,7 +240,7 @@ fn open_stores(config: &mut ServeConfig) -> Result<Stores, ServeError> {
         archive_key: config.stores.archive_key.clone(),
         cluster_name: config.stores.archive_options.cluster_name.clone(),
         restorer: stores.restorer(),
-        unattended: stores.unattended_start(),
+        unattended: stores.unattended_source(),
         raft_addrs,
         turn: std::sync::Mutex::default(),
     }));

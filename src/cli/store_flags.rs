@@ -49,15 +49,6 @@ pub(crate) struct StoreFlags {
     /// URL. With the same URL as --archive, the cluster starts empty if the archive is empty.
     #[arg(long, value_name = "FILE|URL")]
     auto_restore: Option<String>,
-    /// Deprecated: the key of the source, or an empty value if it is not encrypted.
-    #[arg(long, hide = true, value_name = "FILE")]
-    auto_restore_key: Option<String>,
-    /// Deprecated: the name of the cluster that is copied.
-    #[arg(long, hide = true, value_name = "NAME")]
-    auto_restore_name: Option<ClusterName>,
-    /// Deprecated: the restore is a recovery.
-    #[arg(long, hide = true)]
-    auto_restore_replaces: bool,
     /// Name that the archive and automatic backups record. A cluster with another name, or none,
     /// can neither write to them nor restore from them. Must be the same on every voter.
     #[arg(long, value_name = "NAME")]
@@ -110,19 +101,6 @@ impl RestoreConfig {
 }
 
 impl StoreFlags {
-    /// The deprecated flags that were given, each with its replacement.
-    pub(crate) fn deprecated(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let key = ("auto-restore-key", "`wallaby init --source-key`");
-        let name = ("auto-restore-name", "`wallaby init --copy`");
-        let replaces = ("auto-restore-replaces", "`wallaby init --recover`");
-        let given = [
-            self.auto_restore_key.is_some().then_some(key),
-            self.auto_restore_name.is_some().then_some(name),
-            self.auto_restore_replaces.then_some(replaces),
-        ];
-        given.into_iter().flatten()
-    }
-
     /// Validates the flags, and reads the configuration files that they name.
     ///
     /// # Errors
@@ -146,15 +124,6 @@ impl StoreFlags {
         // With --bootstrap-expect, --join names the peers of a new cluster.
         if restore.is_some() && !is_own_archive && !join.is_empty() && expected == 0 {
             let rule = "auto-restoring cannot be used when joining a cluster";
-            return Err(ConfigError::Conflict(rule));
-        }
-        let restore_name = self
-            .auto_restore_name
-            .as_ref()
-            .or(self.cluster_name.as_ref());
-        if restore.is_some() && is_own_archive && restore_name != self.cluster_name.as_ref() {
-            let rule =
-                "a copy made with --auto-restore-name needs another --archive than the original";
             return Err(ConfigError::Conflict(rule));
         }
         if self.archive_keep.is_zero() {
@@ -188,16 +157,9 @@ impl StoreFlags {
                 from: restore
                     .map(|from| backup_config::restore(from))
                     .transpose()?,
-                key: match &self.auto_restore_key {
-                    None => self.archive_key.clone(),
-                    Some(file) => Some(file).filter(is_given).map(PathBuf::from),
-                },
-                name: restore_name.cloned(),
-                purpose: match (self.auto_restore_replaces, &self.auto_restore_name) {
-                    (true, _) => Some(Purpose::Recover),
-                    (false, Some(_)) if !is_own_archive => Some(Purpose::Copy),
-                    (false, _) => None,
-                },
+                key: self.archive_key.clone(),
+                name: self.cluster_name.clone(),
+                purpose: None,
                 is_done: false,
             },
         })

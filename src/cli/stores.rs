@@ -16,7 +16,6 @@ use wallaby_replica::Database;
 use wallaby_runtime::health::checks::{Check, Problem};
 
 use crate::cli::backup_config::{self, RestoreFrom};
-use crate::cli::init::UnattendedStart;
 use crate::cli::store_flags::{RestoreConfig, StoreConfig};
 
 /// The external storage of a node: upload destinations and the restore source.
@@ -39,12 +38,11 @@ impl Stores {
     /// A URL or a key file is invalid, or the backup to restore is missing.
     pub(crate) fn open(
         config: StoreConfig,
-        data_dir: &Path,
+        (data_dir, is_pending): (&Path, bool),
         maintenance: MaintenanceOptions,
         host: &mut HostConfig,
     ) -> Result<Self, wallaby_archive::Error> {
-        // Version 0.5.0 ignored unknown parameters. If its nodes no longer started, an unattended
-        // upgrade would take the quorum.
+        // An upgrade must not stop the nodes, which an earlier release has let start with such a URL.
         let has_data = data_dir.join(StartLock::FILE_NAME).exists();
         let ignored = match config.check_parameters() {
             Err(error) if !has_data => return Err(error),
@@ -76,7 +74,6 @@ impl Stores {
             node: OnceLock::new(),
             task: Mutex::default(),
         });
-        let is_pending = data_dir.join(wallaby_ops::RESTORE_PENDING).exists();
         let mut restore_config = config.restore;
         restore_config.is_done |= !is_pending && has_data;
         let backup = backup.transpose()?;
@@ -106,16 +103,11 @@ impl Stores {
         self.restore.is_some()
     }
 
-    /// What a new cluster would start from without `wallaby init`.
-    pub(crate) fn unattended_start(&self) -> UnattendedStart {
-        match &self.restore {
-            None => UnattendedStart::Empty,
-            Some(RestoreSource::Archive(store) | RestoreSource::OwnArchive(store))
-                if self.restore_config.purpose.is_none() =>
-            {
-                UnattendedStart::Archive(store.clone())
-            }
-            Some(_) => UnattendedStart::Decided,
+    /// The archive that a new cluster would start from without `wallaby init`.
+    pub(crate) fn unattended_source(&self) -> Option<Store> {
+        match self.restore.as_ref()? {
+            RestoreSource::Archive(store) | RestoreSource::OwnArchive(store) => Some(store.clone()),
+            RestoreSource::File(_) | RestoreSource::BackupStore(_) => None,
         }
     }
 

@@ -29,6 +29,9 @@ pub struct RecoverFlags {
     /// newest replica. With NAME, this copy is kept in any case.
     #[arg(long, value_name = "COPY")]
     from: Option<String>,
+    /// Let a cluster serve again whose nodes have stopped because a recovery has replaced it.
+    #[arg(long, conflicts_with_all = ["lost", "from", "name"])]
+    resume: bool,
     /// Give up if a node takes longer than this to restart and rejoin.
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
     wait_seconds: u64,
@@ -49,6 +52,9 @@ pub struct RecoverFlags {
 /// not be recovered. The command can be repeated after any error.
 pub fn run(flags: &RecoverFlags) -> Result<(), ClientError> {
     let cluster = Cluster::for_admin(&flags.cluster)?;
+    if flags.resume {
+        return flags.resume(&cluster);
+    }
     let warning = if flags.lost.is_empty() { PLAN } else { WARNING };
     let mut flags = flags.clone();
     let mut recovered = BTreeSet::new();
@@ -94,7 +100,23 @@ impl RecoverFlags {
             database: database.map(str::to_owned),
             from: self.from.clone(),
             confirmed,
+            resume: self.resume,
         }
+    }
+
+    fn resume(&self, cluster: &Cluster) -> Result<(), ClientError> {
+        confirm(self.yes, RESUMPTION)?;
+        let plan = send(cluster, &self.request(None, None))?;
+        let mut text = format!("Resumed: node {}.", plan.survivors.join(", node "));
+        if !plan.silent.is_empty() {
+            text += &format!(
+                " No response: node {}. {SILENT}",
+                plan.silent.join(", node ")
+            );
+        }
+        let json = json!({ "resumed": plan.survivors, "silent": plan.silent });
+        report(escape_line(&text), &json);
+        Ok(())
     }
 
     /// Asks for a plan. Waits while the nodes are busy with an earlier call of the command.
@@ -294,6 +316,10 @@ const CATALOG: &str = "_catalog";
 const LOSS: &str = "If a lost node or log had later commits, they cannot be recovered.";
 const PLAN: &str = "The databases will be recovered as shown.";
 const WARNING: &str = "The lost nodes must never run again with their data.";
+const RESUMPTION: &str = "This cluster will accept writes again, without those that its successor \
+    has accepted. Stop the successor's nodes first.";
+const SILENT: &str = "Start a node of the successor with an empty data directory, after a backup. \
+    Repeat this command if another one stays stopped.";
 const INTACT: &str = "Every database has a quorum, and none has diverged. Nothing was changed.";
 const DONE: &str = "The databases are recovered. If nodes were lost, start new ones with empty \
     data directories. Then run `wallaby status --wait`.";

@@ -1,5 +1,6 @@
 //! `wallaby status`: shows the promises, the problems with their remedies, and the members.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -386,7 +387,9 @@ impl Status {
         lines.extend(health.notes.iter().map(|note| escape_line(note)));
         lines.extend(loads(health));
         let mut sections = vec![lines.join("\n")];
-        sections.extend(health.problems.iter().map(problem));
+        let mut remedies = BTreeSet::new();
+        let problems = health.problems.iter();
+        sections.extend(problems.map(|it| problem(it, remedies.insert(&it.remedy))));
         let pending = health.pending.iter().map(|pending| {
             format!(
                 "pending: {} (no result yet)",
@@ -557,7 +560,7 @@ fn subject(check: &str, node: &str) -> String {
     escape_line(&format!("{check} on {}", node_name("node", node)))
 }
 
-fn problem(problem: &Problem) -> String {
+fn problem(problem: &Problem, has_new_remedy: bool) -> String {
     let databases = &problem.databases;
     let [severity, cause, remedy] =
         [&problem.severity, &problem.cause, &problem.remedy].map(|text| escape_line(text));
@@ -574,6 +577,7 @@ fn problem(problem: &Problem) -> String {
     if databases.len() > NAMES_MAX {
         lines += ", and more; --json and `wallaby database list` show all";
     }
+    let remedy = if has_new_remedy { &remedy } else { "as above" };
     format!("{lines}\n  Remedy: {remedy}")
 }
 

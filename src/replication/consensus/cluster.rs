@@ -13,3 +13,4 @@ pub mod recover_cluster;
 pub mod relocation;
 pub mod search;
 pub(crate) mod split_brain;
+pub mod superseded;

@@ -11,6 +11,7 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::watch;
 
 use crate::cluster::join::Joiner;
+use crate::cluster::superseded::Lookout;
 use crate::cluster::{handshakes, lost_quorum, monitor, rebuild_tasks, recent};
 use crate::consensus::Consensus;
 use crate::leadership::disk_monitor::DiskMonitor;
@@ -250,6 +251,11 @@ impl RaftGroup {
         let endpoint = env.endpoint.clone();
         let judging = lost_quorum::watch(consensus(), progress, endpoint, health(), options());
         tasks.spawn("detect a lost quorum", judging);
+        if let Some(cluster) = self.consensus.cluster_id() {
+            let dir = &env.options.data_dir;
+            let lookout = Lookout::new(dir, &env.endpoint, &env.health.start, cluster);
+            tasks.spawn("look for a successor", lookout.watch(consensus()));
+        }
         let following = follow_cluster_version(consensus(), store.settings.watch(), health());
         tasks.spawn("follow the cluster version", following);
         tasks.spawn("connect", keep_connections(consensus()));

@@ -164,9 +164,9 @@ impl Database {
     /// Whether this node is the leader and ready to execute writes.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.slot
-            .replica()
-            .is_ok_and(|replica| replica.group.consensus.leading().is_some())
+        let replica = self.slot.replica();
+        replica.is_ok_and(|replica| replica.group.consensus.leading().is_some())
+            && !self.slot.health.host.start.is_refused()
     }
 
     /// Waits until this node is the elected leader, also across a reopening of its database.
@@ -316,6 +316,18 @@ impl Database {
         Box::pin(async move {
             let accepted = self.slot.replica()?.mounts.accept(request).await;
             accepted.map_err(LeaderError::into_request_error)
+        })
+    }
+
+    /// On the leader, replicates that the webhook's receiver has got a reset for this cluster.
+    ///
+    /// # Errors
+    ///
+    /// As for a write.
+    pub fn reset_webhook(&self) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move {
+            let reset = self.slot.replica()?.settings_leader.reset_webhook().await;
+            reset.map_err(LeaderError::into_request_error)
         })
     }
 

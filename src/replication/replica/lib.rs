@@ -44,6 +44,7 @@ mod mount_registry;
 mod mounts;
 mod own_queries;
 mod reads;
+mod recovered;
 mod restore;
 mod scrub;
 mod settings_leader;
@@ -74,6 +75,7 @@ pub use wallaby_store::commit::stages::Stage;
 pub use wallaby_store::commit::traced::{TracedStage, TracedStages};
 pub use wallaby_store::data_dir::identity::write_durably;
 pub use wallaby_store::data_dir::member_list::has_joined;
+pub use wallaby_store::data_dir::order;
 pub use wallaby_store::data_dir::scratch::Scratch;
 pub use wallaby_store::data_dir::upload::{Content, Upload};
 pub use wallaby_store::data_dir::{

@@ -165,6 +165,7 @@ impl Loads {
         }
         // The archive recognizes a restore only if it is the first commit.
         if self.restore.check_restored().is_ok() {
+            self.settings_leader.check_started().await?;
             self.settings_leader.apply_flags().await?;
         }
         let deadline = Instant::now() + timeout;

@@ -9,8 +9,7 @@
 //! Before the first leader creates the empty database, it asks the voters whether one of them has
 //! the flag, and records the result in that log entry. From then on no node serves the empty
 //! database, even after a failover or restart, and a leader without the flag transfers leadership
-//! to a voter that has it. A load ends the wait. So does restarting those voters without the flag,
-//! unless they have `--cluster-exists`.
+//! to a voter that has it. A load ends the wait. So does restarting those voters without the flag.
 //! A node that joins an existing cluster with the flag has no effect on the others.
 
 use std::sync::Arc;
@@ -42,7 +41,7 @@ pub(crate) struct Restore {
     awaits_restore: Arc<AtomicBool>,
     /// The cluster was created without a restore, or the restore is complete or cancelled.
     is_over: AtomicBool,
-    /// With `--cluster-exists`, or after `wallaby init`, only a load ends the wait.
+    /// After `wallaby init`, only a load ends the wait.
     can_be_cancelled: bool,
 }
 
@@ -54,7 +53,7 @@ impl Restore {
         options: &DatabaseConfig,
     ) -> Arc<Self> {
         Arc::new(Self {
-            can_be_cancelled: !options.cluster_exists && !options.awaits_init,
+            can_be_cancelled: !options.awaits_init,
             is_over: AtomicBool::new(false),
             consensus: Arc::clone(&group.consensus),
             progress: Arc::clone(&group.progress),

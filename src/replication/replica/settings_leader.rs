@@ -15,6 +15,7 @@ use crate::restore::Restore;
 use wallaby_consensus::Consensus;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::environment::Environment;
+use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::requests::{LeaderError, RequestError};
 use wallaby_runtime::status::MemberStatus;
@@ -27,8 +28,10 @@ use wallaby_wal::{ClusterId, ClusterVersion, SessionSecret};
 
 /// Commits changes of the settings while this node is the leader.
 pub(crate) struct SettingsLeader {
+    cluster: ClusterId,
     consensus: Arc<Consensus>,
     options: Arc<DatabaseConfig>,
+    health: Arc<Health>,
     settings: Arc<SettingsStore>,
     transactions: Arc<Transactions>,
     mount_registry: Arc<MountRegistry>,
@@ -46,8 +49,10 @@ impl SettingsLeader {
         writes: &Arc<WriteQueue>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            cluster: store.origin.cluster,
             consensus: Arc::clone(consensus),
             options: Arc::clone(&env.options),
+            health: Arc::clone(&env.health),
             settings: Arc::clone(&store.settings),
             transactions: Arc::clone(&store.transactions),
             mount_registry: Arc::clone(mount_registry),
@@ -62,8 +67,16 @@ impl SettingsLeader {
             return Err(LeaderError::NotLeader);
         }
         self.restore.check_restored()?;
+        self.check_started().await?;
         self.mount_registry.wait_for_reclaim().await;
         self.apply_flags().await
+    }
+
+    /// Fails unless the decisions about the start of the node and of this database allow a commit.
+    pub(crate) async fn check_started(&self) -> Result<(), RequestError> {
+        let (node, own) = (&self.health.host.start, &self.health.start);
+        let start = if node.is_refused() { node } else { own };
+        start.admit_write(self.settings.clock.last()).await
     }
 
     /// Serves a request of this node or of a peer. Changes fail while a restore is pending, which
@@ -100,7 +113,7 @@ impl SettingsLeader {
             }
             SettingsRequest::Capture(true) => self.enable_capture(timeout).await?,
             SettingsRequest::Capture(false) => self.disable_capture(timeout).await?,
-            SettingsRequest::StartWebhook => self.commit(Change::StartWebhook, timeout).await?,
+            SettingsRequest::StartWebhook => self.commit(self.webhook_start(), timeout).await?,
             SettingsRequest::CreateSecret => {
                 let mut secret = SessionSecret([0; 32]);
                 getrandom::fill(&mut secret.0)
@@ -123,7 +136,7 @@ impl SettingsLeader {
             return Ok(());
         }
         // Boxed, to keep the future of every write small.
-        let applied = Box::pin(self.commit(Change::StartWebhook, WRITE_TIMEOUT));
+        let applied = Box::pin(self.commit(self.webhook_start(), WRITE_TIMEOUT));
         // Regardless of that outcome, the client's own write has not started.
         applied.await.map_err(|error| match error {
             LeaderError::NotLeader => error,
@@ -134,7 +147,17 @@ impl SettingsLeader {
     }
 
     pub(crate) fn awaits_webhook(&self) -> bool {
-        self.options.changes.has_webhook && !self.settings.includes(Change::StartWebhook)
+        self.options.changes.has_webhook && !self.settings.includes(self.webhook_start())
+    }
+
+    fn webhook_start(&self) -> Change {
+        Change::StartWebhook(self.cluster)
+    }
+
+    /// Records that the webhook's receiver has been told of this cluster's indexes.
+    pub(crate) async fn reset_webhook(&self) -> Result<(), LeaderError> {
+        self.commit(Change::ResetWebhook(self.cluster), WRITE_TIMEOUT)
+            .await
     }
 
     /// Commits a change with an empty write, unless it is in effect.
@@ -157,6 +180,7 @@ impl SettingsLeader {
     }
 
     pub(crate) async fn write_nothing(&self, timeout: Duration) -> Result<(), LeaderError> {
+        self.check_started().await?;
         let empty = Program::new(RequestKind::Execute, []);
         let written = self.writes.write(empty, None, timeout);
         written.await.map(drop)

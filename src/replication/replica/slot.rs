@@ -29,6 +29,7 @@ use prepare::PreparedDirectory;
 use state::{ReplicaCell, SlotState, UsedReplica};
 use wallaby_consensus::cluster::join_auth::JoinAuthorizer;
 use wallaby_consensus::cluster::search::ClusterSearch;
+use wallaby_consensus::cluster::superseded::Lookout;
 use wallaby_consensus::leadership::host_heartbeats::HostHeartbeats;
 use wallaby_consensus::members::membership::Membership;
 use wallaby_consensus::peers::snapshot_receiver::SnapshotReceiver;
@@ -130,7 +131,11 @@ impl Slot {
         endpoint.set_cluster_version(identity.cluster_version);
         let member = identity.member(&node, &options);
         let search = ClusterSearch::of(&options);
-        let health = Arc::new(Health::of_slot(&resources.health, resources.tenant.clone()));
+        let health = Arc::new(Health::of_slot(
+            &resources.health,
+            id,
+            resources.tenant.clone(),
+        ));
         let dir = &options.data_dir;
         let disk_space = Arc::new(DiskSpace::new(&options, &resources.budgets.disk));
         let snapshots = SnapshotReceiver::new(
@@ -139,7 +144,7 @@ impl Slot {
             Arc::clone(&resources.counters),
         );
         Arc::new(Self {
-            membership: Membership::new(dir.clone(), identity, member, search),
+            membership: Membership::new(dir.clone(), identity, member, search, &health.start),
             gate: JoinAuthorizer::new(Arc::clone(&resources.authorizer)),
             call_ages: Mutex::new(CallAges::of(&options)),
             disk_space,
@@ -187,6 +192,8 @@ impl Slot {
                 Arc::clone(&env.counters),
             );
             env.tasks.spawn("reap", reaping);
+            let recording = crate::recovered::record(Arc::clone(&replica));
+            env.tasks.spawn("record a recovery", recording);
         }
     }
 
@@ -229,6 +236,17 @@ impl Slot {
             self.endpoint.close().await;
             DirectoryLock(self.log_files.lock().take())
         })
+    }
+
+    /// Looks for a successor of the node's cluster, if it has one.
+    pub(crate) fn lookout(&self) -> Option<Lookout> {
+        let (dir, start) = (&self.options.data_dir, &self.health.start);
+        Some(Lookout::new(
+            dir,
+            &self.endpoint,
+            start,
+            self.membership.cluster()?,
+        ))
     }
 
     /// The replica, or why it cannot serve a client.

@@ -116,8 +116,6 @@ pub struct DatabaseConfig {
     pub discovery: Option<Arc<dyn Discovery>>,
     /// The number of nodes that bootstrap a new cluster together; 0 disables this.
     pub bootstrap_expect: u64,
-    /// Whether the operator has said that the cluster exists, so that a restore must find data.
-    pub cluster_exists: bool,
     /// Whether a node without data starts no cluster, but waits for one or for `wallaby init`.
     pub awaits_init: bool,
     /// Checks and saves the source that `wallaby init` names.
@@ -241,7 +239,6 @@ impl DatabaseConfig {
             join: Vec::new(),
             discovery: None,
             bootstrap_expect: 0,
-            cluster_exists: false,
             awaits_init: false,
             initializer: None,
             recovery: None,

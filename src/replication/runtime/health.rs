@@ -23,8 +23,10 @@ use crate::health::host::HostHealth;
 use crate::health::incidents::Incidents;
 use crate::health::outcomes::Outcomes;
 use crate::health::reported::Reported;
+use crate::start::Start;
 use crate::tasks::timers::Timers;
 use wallaby_pages::Tenant;
+use wallaby_transport::GroupId;
 
 /// The service state of a slot or of one opening of its replica. Everything except the failure
 /// belongs to the slot.
@@ -39,6 +41,8 @@ pub struct Health {
     slot: Option<Arc<Self>>,
     /// The state of the threads that all databases share.
     pub host: Arc<HostHealth>,
+    /// Decides whether the database serves at all.
+    pub start: Arc<Start>,
     removal_reason: watch::Sender<Option<String>>,
     /// Problems that leave the node in service.
     pub reported: Arc<Reported>,
@@ -58,10 +62,11 @@ pub struct Health {
 
 impl Health {
     /// The state of a new slot.
-    pub fn of_slot(host: &Arc<HostHealth>, tenant: Tenant) -> Self {
+    pub fn of_slot(host: &Arc<HostHealth>, group: GroupId, tenant: Tenant) -> Self {
         Self {
             tenant,
             host: Arc::clone(host),
+            start: host.start_of(group),
             disk: Arc::new(DiskHealth::new(host.disk_calls.for_database())),
             span: Some(Span::current()),
             ..Self::default()
@@ -76,6 +81,7 @@ impl Health {
             is_closing: Arc::clone(&slot.is_closing),
             slot: Some(Arc::clone(slot)),
             host: Arc::clone(&slot.host),
+            start: Arc::clone(&slot.start),
             removal_reason: slot.removal_reason.clone(),
             reported: Arc::clone(&slot.reported),
             disk: Arc::clone(&slot.disk),

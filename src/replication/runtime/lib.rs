@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `environment` | what the parts of a replica are built with |
 //! | `config`, `error` | the configuration of a database; the errors that stop a node |
+//! | `start` | decides whether a node resumes, joins, founds a cluster, waits or refuses |
 //! | `requests` | the requests of clients, their sessions, and their responses |
 //! | `auth` | users, permissions, logins and the audit log |
 //! | `peers` | requests between nodes, and their encoding |
@@ -20,5 +21,6 @@ pub mod health;
 pub mod memory;
 pub mod peers;
 pub mod requests;
+pub mod start;
 pub mod status;
 pub mod tasks;

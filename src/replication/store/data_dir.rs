@@ -5,6 +5,7 @@
 
 pub mod identity;
 pub mod member_list;
+pub mod order;
 pub mod scratch;
 pub(crate) mod text_file;
 pub mod upload;

@@ -43,8 +43,11 @@ pub enum Change {
     EnableCapture,
     /// Keeps the webhook's position, so that its receiver later learns of the gap.
     DisableCapture,
-    /// Enables capture. The first delivery starts after the entry that carries this change.
-    StartWebhook,
+    /// Enables capture. The first delivery starts after the entry that carries this change, with
+    /// the indexes of this cluster.
+    StartWebhook(ClusterId),
+    /// The webhook's receiver has been told that the indexes are now those of this cluster.
+    ResetWebhook(ClusterId),
     /// The webhook's receiver has everything up to this index.
     Acknowledge(u64),
     /// Has no effect if there is a secret.
@@ -60,6 +63,8 @@ pub enum Change {
     },
     /// Replaces the record of the voters that were reaped or have left.
     Departures(Option<Departures>),
+    /// A recovery has replaced a cluster, and left these voters behind. Has an effect only once.
+    Recovered(ClusterId, Option<Departures>),
     /// Raises the cluster version to that of this release.
     FinalizeUpgrade,
     /// Replaces the identity, and `loaded_from` if one is given, if the database has an identity.
@@ -107,10 +112,14 @@ impl Change {
         match self {
             Self::EnableCapture => settings.capture_index = start(settings.capture_index),
             Self::DisableCapture => settings.capture_index = None,
-            Self::StartWebhook => {
+            Self::StartWebhook(cluster) => {
+                settings
+                    .webhook_cluster
+                    .get_or_insert(cluster.fingerprint());
                 settings.capture_index = start(settings.capture_index);
                 settings.webhook_index = start(settings.webhook_index);
             }
+            Self::ResetWebhook(cluster) => settings.webhook_cluster = Some(cluster.fingerprint()),
             Self::Acknowledge(index) => {
                 settings.webhook_index = settings.webhook_index.map(|known| known.max(index));
             }
@@ -125,6 +134,12 @@ impl Change {
             Self::Catalog { from, .. } if from != settings.catalog => {}
             Self::Catalog { to, .. } => settings.catalog = Some(to),
             Self::Departures(departures) => settings.departures = departures,
+            Self::Recovered(from, _) if settings.predecessors.contains(&from.fingerprint()) => {}
+            Self::Recovered(from, departures) => {
+                settings.predecessors.rotate_right(1);
+                settings.predecessors[0] = from.fingerprint();
+                settings.departures = departures;
+            }
             Self::FinalizeUpgrade => settings.cluster_version = Some(ClusterVersion::CURRENT),
             Self::Identity(..) if settings.identity.is_none() => {}
             Self::Identity(identity, origin) => {
@@ -150,6 +165,10 @@ impl Change {
                 }
                 if settings.secure_delete == 0 {
                     settings.secure_delete = secure_delete;
+                }
+                // No cluster has this fingerprint, so a receiver of the original gets a reset.
+                if settings.awaits_restore {
+                    settings.webhook_cluster = Some(0);
                 }
                 settings.created_by = None;
                 settings.awaits_restore = false;

@@ -244,6 +244,10 @@ impl Peer {
     /// Opens a stream. If the connection turns out to be dead, reconnects once. This is safe
     /// because nothing has been sent yet.
     async fn open(&self) -> Result<(Live, quinn::SendStream, quinn::RecvStream), TransportError> {
+        if self.endpoint.suspends(self.header.database) {
+            let reason = "this node has stopped serving".to_owned();
+            return Err(unreachable(&self.link.addr, reason));
+        }
         let live = self.live().await?;
         if let Ok((send, recv)) = live.connection.open_bi().await {
             return Ok((live, send, recv));

@@ -1,6 +1,6 @@
 //! A node's QUIC endpoint: its UDP socket, options and identity.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -253,9 +253,16 @@ impl Endpoint {
         }
     }
 
-    /// Sets the cluster from which this one was recovered. Its nodes are told so when they dial.
-    pub fn set_predecessor(&self, cluster: ClusterId) {
-        *self.inner.predecessor.lock() = Some(cluster);
+    /// Adds a cluster from which this one was recovered, by its fingerprint. Its nodes are told so
+    /// when they dial.
+    pub fn add_predecessor(&self, fingerprint: u64) {
+        self.inner.predecessors.lock().insert(fingerprint);
+    }
+
+    /// Stops or resumes all requests and streams in both directions, except those of
+    /// [`GroupId::HOSTS`]. Handshakes continue.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        (self.inner.is_suspended).store(is_suspended, Ordering::Release);
     }
 
     /// The last attempt of a voter to reach another node at this address.
@@ -333,7 +340,8 @@ pub(super) struct EndpointState {
     pub(super) connect_timeout: Duration,
     pub(super) resolver: Resolver,
     pub(super) role: Mutex<DialerRole>,
-    pub(super) predecessor: Mutex<Option<ClusterId>>,
+    pub(super) predecessors: Mutex<BTreeSet<u64>>,
+    is_suspended: AtomicBool,
     pub(super) misdirected: Mutex<Option<MisdirectedDial>>,
     has_strays: Arc<AtomicBool>,
     client_config: RwLock<quinn::ClientConfig>,
@@ -379,6 +387,10 @@ struct Registry {
 pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
 impl EndpointState {
+    pub(super) fn suspends(&self, group: GroupId) -> bool {
+        group != GroupId::HOSTS && self.is_suspended.load(Ordering::Acquire)
+    }
+
     /// The protocol versions that this node offers now.
     pub(super) fn versions(&self) -> VersionRange {
         self.versions.offered_at(*self.cluster_version.lock())
@@ -430,7 +442,8 @@ impl EndpointState {
             connect_timeout: options.connect_timeout,
             resolver: sockets.resolver(),
             role: Mutex::default(),
-            predecessor: Mutex::default(),
+            predecessors: Mutex::default(),
+            is_suspended: AtomicBool::new(false),
             misdirected: Mutex::default(),
             has_strays,
             client_config: RwLock::new(client_config),

@@ -189,7 +189,8 @@ impl Acceptor {
         });
         let mut verdict = validated.err().unwrap_or(HelloVerdict::Accepted);
         if verdict == HelloVerdict::ClusterMismatch
-            && peer_cluster == *self.endpoint.predecessor.lock()
+            && let Some(peer_cluster) = peer_cluster
+            && (self.endpoint.predecessors.lock()).contains(&peer_cluster.fingerprint())
         {
             verdict = HelloVerdict::ClusterReplaced;
         }
@@ -355,6 +356,9 @@ impl Exchange {
         let payload = reader.next().await.map_err(|error| self.failed(&error))?;
         let mut payload = payload.unwrap_or_default();
         let header = StreamHeader::take(&mut payload).map_err(|error| self.failed(&error))?;
+        if self.endpoint.suspends(header.database) {
+            return Err(StreamRejection::UnknownDatabase.into());
+        }
         let replica = match header.database {
             GroupId::DEFAULT => Some((self.endpoint.node, Arc::clone(&self.handler))),
             database => self.endpoint.replicas.read().get(&database).cloned(),

@@ -33,6 +33,8 @@ impl fmt::Display for GroupId {
 }
 
 impl GroupId {
+    /// Reserved for the requests between hosts, which concern no open replica.
+    pub const HOSTS: Self = Self(u128::MAX);
     /// The database that every node has. The Raft id of its replica is also the id of the node.
     pub const DEFAULT: Self = Self(0);
 }

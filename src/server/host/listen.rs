@@ -33,7 +33,7 @@ pub(crate) fn listen(config: &HostConfig, default: &PreparedDirectory) -> Result
     endpoint.allow_databases(crate::sizing::open_max(config));
     endpoint.limit_requests(config.memory.forwarded_bytes());
     if let Some(predecessor) = default.predecessor()? {
-        endpoint.set_predecessor(predecessor);
+        endpoint.add_predecessor(predecessor.fingerprint());
     }
     Ok(endpoint)
 }

@@ -142,6 +142,8 @@ pub struct ArchivedCopy {
     pub end: Commit,
     /// The timestamp of that commit.
     pub time: CommitTime,
+    /// The process that has made that commit, if the archive has its log entry.
+    pub process: Option<u32>,
     /// For the default database: the group of the catalog.
     pub catalog: Option<GroupId>,
     /// The commits of the timeline or its ancestors that have the hash of a sought one, and at

@@ -22,6 +22,7 @@ mod history;
 mod lag;
 pub(crate) mod limits;
 mod marks;
+mod old_volume;
 mod page_upload;
 pub(crate) mod policy;
 mod writer;

@@ -1,9 +1,7 @@
 //! Initializes a new cluster from a backup or from the newest state of an archive, for
 //! `--auto-restore` and for `wallaby init`.
 
-use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -15,6 +13,7 @@ use wallaby_wal::{CatalogLocation, ClusterId, Settings};
 
 use super::auto_backup::ownership::Label;
 use super::background::{BackgroundThread, StopSignal};
+use wallaby_replica::order::Order;
 use wallaby_replica::{Content, Database, Upload};
 use wallaby_runtime::health::checks::{Check, Problem};
 use wallaby_runtime::health::reported::Watchdog;
@@ -69,17 +68,6 @@ enum AutoRestoreError {
     UsedArchive(String),
 }
 
-/// Marks a data directory as awaiting a restore, so that a restart resumes it. Call this before the
-/// node is opened.
-///
-/// # Errors
-///
-/// The operating system's error.
-pub fn mark_pending(dir: &Path) -> io::Result<()> {
-    File::create(dir.join(PENDING))?;
-    File::open(dir)?.sync_all()
-}
-
 /// Restores the database once this node leads, unless another leader does so first. Retries until
 /// it succeeds. A source that records a cluster name must have `name`. The cluster's `archive` must
 /// be the source, or be empty. Requires a Tokio runtime.
@@ -127,9 +115,9 @@ impl Task {
                 Ok(true) | Err(_) => continue,
             };
             let Err(error) = result else {
-                drop(std::fs::remove_file(
-                    self.database.config().data_dir.join(PENDING),
-                ));
+                // The next start would find that the restore is done.
+                let dir = &self.database.config().data_dir;
+                drop(Order::update(dir, |order| order.restores = false));
                 self.database.monitor().report(Check::AutoRestore, None);
                 self.database.restoring().set_pending(false);
                 return;
@@ -178,9 +166,7 @@ impl Task {
             }
             RestoreSource::OwnArchive(store) => {
                 let tree = TimelineTree::load(&store.cached())?;
-                let config = self.database.config();
-                let expects_data = config.cluster_exists || config.awaits_init;
-                if tree.is_empty() && expects_data && store.database_ids()?.is_empty() {
+                if self.database.config().awaits_init && !store.has_data()? {
                     return Err(AutoRestoreError::EmptyArchive);
                 } else if tree.is_empty() {
                     tracing::info!("the archive is empty; starting with an empty database");
@@ -217,7 +203,7 @@ impl Task {
     fn check_archive(&self) -> Result<(), AutoRestoreError> {
         if let Some(archive) = &self.archive
             && !matches!(self.source, RestoreSource::OwnArchive(_))
-            && !TimelineTree::load(&archive.cached())?.is_empty()
+            && archive.has_data()?
         {
             return Err(AutoRestoreError::UsedArchive(archive.url().to_owned()));
         }
@@ -344,5 +330,3 @@ const AUTH_REMEDY: &str = "Restart the nodes with the users file, or with `--aut
 const NAME_REMEDY: &str = "To recover that cluster, restart with its --cluster-name. To make a \
                            copy of it, start empty nodes with another --archive and \
                            --auto-backup, and run `wallaby init --copy`.";
-/// The file that marks a data directory as awaiting a restore.
-pub const PENDING: &str = "auto-restore.pending";

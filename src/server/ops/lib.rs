@@ -15,9 +15,7 @@ mod webhook;
 
 pub use archiver::{ArchiveOptions, Archiver, archive};
 pub use auto_backup::{AutoBackupOptions, back_up};
-pub use auto_restore::{
-    PENDING as RESTORE_PENDING, RestoreSource, mark_pending as mark_restore_pending, restore,
-};
+pub use auto_restore::{RestoreSource, restore};
 pub use background::BackgroundThread;
 pub use databases::{DatabaseOperations, SourceArchive};
 pub use discovery::{Discovery, DiscoveryError, DiscoveryOptions, Reporter};

@@ -304,6 +304,21 @@ impl TimelineTree {
     }
 }
 
+impl Store {
+    /// Whether a cluster has archived any database here, with whichever key.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if a request to the store fails.
+    pub fn has_data(&self) -> Result<bool, Error> {
+        match TimelineTree::load(self) {
+            Ok(tree) => Ok(!tree.is_empty() || !self.database_ids()?.is_empty()),
+            Err(Error::Key { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+}
+
 /// Whether a timeline has page files, and nothing that only Wallaby writes.
 fn is_foreign(timeline: &Timeline) -> bool {
     timeline.record.is_none()

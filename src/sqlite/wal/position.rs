@@ -33,7 +33,8 @@ pub struct ClusterId(pub u128);
 
 impl ClusterId {
     /// Stands for the ID in the settings. Stored fingerprints have the low bit set.
-    pub(crate) fn fingerprint(self) -> u64 {
+    #[must_use]
+    pub fn fingerprint(self) -> u64 {
         xxhash_rust::xxh3::xxh3_64(&self.0.to_le_bytes()) | 1
     }
 }

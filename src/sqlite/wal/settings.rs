@@ -26,6 +26,8 @@
 //! | 17 | 8 | `mount_file` |
 //! | 18 | any | None; these fields form a [`VersionVector`](crate::VersionVector) |
 //! | 19 | 16 | `loaded_from` |
+//! | 20 | 32 | `predecessors` |
+//! | 21 | 8 | `webhook_cluster` |
 //!
 //! A later release adds tags. The decoder skips those that it does not know, and the next change by
 //! such a leader drops them. A release may therefore rely on a tag only if all members know it.
@@ -79,6 +81,11 @@ pub struct Settings {
     /// Beside `identity`: the other cluster whose archive `wallaby restore` last loaded. Unlike
     /// `restored_from`, it does not let this cluster continue that archive.
     pub loaded_from: Option<ClusterId>,
+    /// In the default database: the fingerprints of the last clusters that `wallaby recover` has
+    /// replaced on the way to this one, the newest first. Unused places are zero.
+    pub predecessors: [u64; 4],
+    /// The fingerprint of the cluster whose indexes the webhook's receiver knows.
+    pub webhook_cluster: Option<u64>,
 }
 
 /// The oldest release that may run in a cluster: 5 stands for 0.5 and 0.6, and 6 for 0.7. It
@@ -200,6 +207,7 @@ impl Settings {
                 .map(u128::to_le_bytes)
                 .concat()
         };
+        let predecessors = Some(self.predecessors).filter(|all| *all != [0; 4]);
         let fields = [
             (1, self.foreign_keys.map(|is_on| vec![is_on.into()])),
             (3, number(self.capture_index)),
@@ -224,6 +232,11 @@ impl Settings {
             (16, self.identity.map(|id| id.0.to_le_bytes().to_vec())),
             (17, number(self.mount_file)),
             (19, self.loaded_from.map(|id| id.0.to_le_bytes().to_vec())),
+            (
+                20,
+                predecessors.map(|all| all.map(u64::to_le_bytes).concat()),
+            ),
+            (21, number(self.webhook_cluster)),
         ];
         let mut bytes = Vec::new();
         for (tag, value) in fields {
@@ -276,6 +289,14 @@ impl Settings {
                 (16, _) => settings.identity = Some(ClusterId(id(value)?)),
                 (17, _) => settings.mount_file = Some(number?),
                 (19, _) => settings.loaded_from = Some(ClusterId(id(value)?)),
+                (20, _) => {
+                    let (all, []) = value.as_chunks() else {
+                        return Err(invalid);
+                    };
+                    let all = <[_; 4]>::try_from(all).or(Err(invalid))?;
+                    settings.predecessors = all.map(u64::from_le_bytes);
+                }
+                (21, _) => settings.webhook_cluster = Some(number?),
                 (1 | 7 | 14 | 15, _) => return Err(invalid),
                 _ => {}
             }

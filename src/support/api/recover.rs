@@ -15,6 +15,10 @@ pub struct RecoverRequest {
     pub from: Option<String>,
     /// Recovers `database` instead of returning a plan.
     pub confirmed: Option<Confirmed>,
+    /// Instead, lets a cluster serve again that a mistaken recovery has stopped. The response has
+    /// only the members that have resumed, as `survivors`, and the `silent` ones.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub resume: bool,
 }
 
 /// The plan to which the operator has agreed.

@@ -152,4 +152,15 @@ fn recovery_from_old_copies_keeps_their_history() {
     survive(Disaster::OldCopies(1));
 }
 
+#[test]
+fn recovery_is_not_undone_by_lost_nodes_that_return() {
+    survive(Disaster::LostNodesReturn);
+}
+
+#[test]
+fn recovery_of_old_volumes_loses_no_write() {
+    let drill = Drill::start_for_disasters(seed(), 5, true);
+    run(drill, |drill| drill.survive(Disaster::AllVolumesOld));
+}
+
 const DATABASES: usize = 10;

@@ -110,7 +110,7 @@ fn paused_leader_does_not_mistake_the_work_of_its_successor_for_a_fault() {
     assert!(!log.contains("fails: leader not found"), "{log}");
 }
 
-/// The source archive is missing at first. It is unencrypted, while the new archive is encrypted.
+/// The source archive is missing at first.
 #[test]
 fn writes_are_rejected_until_restore_completes() {
     let dir = scratch::on_disk();
@@ -126,18 +126,8 @@ fn writes_are_rejected_until_restore_completes() {
     assert!(old.stop(0).success());
 
     fs::create_dir(dir.path().join("old")).unwrap();
-    let key = dir.path().join("key").display().to_string();
-    assert!(run(&["archive", "keygen", &key]).status.success());
     let (from, to) = (url("old"), url("new"));
-    let flags = [
-        "-auto-restore",
-        &from,
-        "-auto-restore-key=",
-        "-archive",
-        &to,
-        "-archive-key",
-        &key,
-    ];
+    let flags = ["-auto-restore", &from, "-archive", &to];
     let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &flags);
     (0..3).for_each(|node| cluster.start_node(node));
     for address in cluster.addresses() {

@@ -348,10 +348,9 @@ fn copy_with_another_name_leaves_the_backup_intact() {
     let staging = &mut ProcessCluster::prepare(1, &Formation::Join, &flags);
     staging.start_node(0);
     wait_health(staging, "belongs to the cluster named production");
-    staging
-        .arguments(0)
-        .insert(0, "-auto-restore-name=production".to_owned());
-    restart(staging, |_| {});
+    let (backup, host) = (dir.join("db"), staging.address(0));
+    let restore = ["restore", "-yes", "-host", host, backup.to_str().unwrap()];
+    assert!(wal_tests::process::run(&restore).status.success());
     back_up(staging, dir, "cluster-", 2);
     wait_health(staging, "another --cluster-name");
     assert_eq!(values(dir, "db"), [1]);

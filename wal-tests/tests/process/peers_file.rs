@@ -99,9 +99,8 @@ fn sole_survivor_recovers_and_cluster_regrows() {
 
     // An unlisted node still has the old cluster ID, so it cannot rejoin.
     cluster.start_node(1);
-    let ended = cluster.wait_end(1);
-    assert!(!ended.success());
-    assert!(cluster.log_text(1).contains("a recovery has replaced"));
+    cluster.wait_log(1, "a recovery has replaced");
+    cluster.kill(1);
     assert_rows(&cluster, 0, 25);
 
     // Nodes with an empty data directory can join.
@@ -126,30 +125,6 @@ fn sole_survivor_recovers_and_cluster_regrows() {
     cluster.wait_ready(0);
     assert_rows(&cluster, 0, 30);
     cluster.assert_healthy_logs();
-}
-
-#[test]
-fn recovery_beside_a_running_quorum_is_reported_on_both_sides() {
-    let mut cluster = cluster();
-    write(&cluster, 0, 0..5);
-    cluster.kill(0);
-    cluster.wait_leader();
-    write_peers_file(&cluster, 0, &peers(&cluster, &[0]));
-    cluster.start_node(0);
-    cluster.wait_problem(
-        0,
-        "split_brain",
-        &["was recovered from", "directories aside"],
-    );
-    cluster.wait_problem(1, "unreachable", &["node1", "in a recovery", "critical"]);
-    write(&cluster, 1, 5..10);
-
-    cluster.kill(0);
-    std::fs::remove_dir_all(cluster.data_dir(0)).unwrap();
-    cluster.start_node(0);
-    cluster.wait_ready(0);
-    let _ = cluster.assert_identical();
-    assert_rows(&cluster, 0, 10);
 }
 
 #[test]

@@ -28,6 +28,8 @@ mod saved_files;
 mod settings;
 #[cfg(target_os = "linux")]
 mod stale_survivor;
+#[cfg(target_os = "linux")]
+mod start;
 mod store_failures;
 #[cfg(target_os = "linux")]
 mod stores;

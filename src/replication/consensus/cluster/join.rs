@@ -45,7 +45,7 @@ use wallaby_runtime::tasks::timers::Timer;
 use wallaby_store::apply::members::is_fully_joined;
 use wallaby_store::data_dir::REJOINED;
 use wallaby_store::data_dir::identity::write_durably;
-use wallaby_store::recovery::rebuild;
+use wallaby_store::data_dir::order::Order;
 use wallaby_transport::{Endpoint, Peer, TransportError};
 use wallaby_wal::ClusterId;
 
@@ -375,7 +375,8 @@ impl Joiner {
     /// Moves to the cluster that has replaced this node's. A node without data has nothing to lose.
     async fn follow(&self, successor: ClusterId) {
         let dir = self.options.data_dir.clone();
-        match blocking(move || rebuild::follow(&dir, successor)).await {
+        let follow = move |order: &mut Order| order.follows = Some(successor.0);
+        match blocking(move || Order::update(&dir, follow)).await {
             Ok(()) => self.health.host.restart("the cluster has been recovered"),
             Err(error) => tracing::warn!(%error, "cannot join the recovered cluster yet"),
         }

@@ -46,6 +46,7 @@ pub use switch::recovered_from;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::path::Path;
 
 use openraft::EntryPayload;
 use xxhash_rust::xxh3::xxh3_128;
@@ -58,6 +59,7 @@ use wallaby_runtime::config::{DatabaseConfig, NodeConfig};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::identity::Identity;
+use wallaby_store::data_dir::order::Order;
 use wallaby_store::recovery::rebuild;
 use wallaby_store::recovery::replay::READ_BYTES;
 use wallaby_store::recovery::{Recovered, is_log_lost, reconcile, recover, recover_without_log};
@@ -83,7 +85,7 @@ pub async fn recover_from_peers_file(
     match check_peers(&recovery, &identity.name, node) {
         // The node will find the recovered cluster by itself.
         Err(RecoveryError::NotListed(_)) if rebuild::quarantine(&dir).is_some() => {
-            return rename(&recovery).map(|()| identity);
+            return complete(&dir, &recovery).map(|()| identity);
         }
         checked => checked.map_err(invalid)?,
     }
@@ -109,7 +111,7 @@ pub async fn recover_from_peers_file(
         }
     })?;
     let identity = switch_members(node, options, &recovery, cluster, identity, recovered).await?;
-    rename(&recovery)?;
+    complete(&options.data_dir, &recovery)?;
     Ok(identity)
 }
 
@@ -362,9 +364,14 @@ async fn close(recovered: Recovered) -> Result<wallaby_pages::StartLock, Error> 
     .await
 }
 
-/// Renames the applied peers file to `peers.info`, which keeps it for the operator to inspect.
-fn rename(recovery: &Recovery) -> Result<(), Error> {
+/// Ends the order, or renames the peers file to `peers.info` for the operator to inspect.
+fn complete(dir: &Path, recovery: &Recovery) -> Result<(), Error> {
     let file = &recovery.file;
+    if file.ends_with(Order::FILE) {
+        return Order::update(dir, |order| order.recovery = None);
+    }
+    // The file lists the intended voters.
+    Order::update(dir, |order| order.recovered = None)?;
     let rename = || {
         fs::rename(file, file.with_extension("info"))?;
         match file.parent() {

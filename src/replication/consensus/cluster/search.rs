@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use wallaby_runtime::auth::Credentials;
 use wallaby_runtime::config::DatabaseConfig;
 use wallaby_runtime::config::bootstrap::{Discovery, DiscoveryResult, Initializer};
+use wallaby_runtime::start::Flags;
 
 /// The settings for finding and joining a cluster.
 pub struct ClusterSearch {
@@ -20,9 +21,11 @@ pub struct ClusterSearch {
     /// The number of nodes that bootstrap a cluster together, or 0 if not set.
     pub bootstrap_expect: u64,
     /// Whether the flags make the node wait for a cluster, or for `wallaby init`.
-    pub(crate) awaits_init: bool,
+    pub awaits_init: bool,
     /// Reads the archives before the node starts a cluster by itself, if it has any.
     pub(crate) initializer: Option<Arc<dyn Initializer>>,
+    /// Whether the database has an archive of its own.
+    pub(crate) is_archived: bool,
     /// The maximum number of join attempts, which are `interval` apart.
     pub(crate) attempts: u32,
     pub(crate) interval: Duration,
@@ -40,6 +43,7 @@ impl ClusterSearch {
         Self {
             awaits_init: options.awaits_init,
             initializer: options.initializer.clone().filter(|_| has_archive),
+            is_archived: options.is_archived,
             timeout: options.bootstrap_timeout,
             started: Instant::now(),
             join: options.join.clone(),
@@ -68,6 +72,17 @@ impl ClusterSearch {
     pub fn bootstraps(&self, raft_addr: &str) -> bool {
         let has_peers = self.bootstrap_expect > 0 || self.discovery.is_some();
         !self.awaits_init && (has_peers || self.is_alone(raft_addr))
+    }
+
+    /// What the flags ask of the node at `raft_addr` if it has no data.
+    pub fn flags(&self, raft_addr: &str) -> Flags {
+        if self.awaits_init {
+            Flags::AwaitInit
+        } else if self.bootstraps(raft_addr) {
+            Flags::Found
+        } else {
+            Flags::Join
+        }
     }
 
     /// Whether `--join`, with this many nodes, is the whole list of a new cluster's members.

@@ -9,8 +9,8 @@
 //!   single-node cluster also stops serving if the dialer is a leader. A voter without a quorum
 //!   must not have that effect: it may be a leftover of the cluster that this one has replaced.
 //!
-//! The same check fails if a cluster that was replaced with `peers.json` has a quorum. Both
-//! clusters then keep serving, because only the operator knows whether the recovery was a mistake.
+//! The same check fails if a cluster that was replaced with `peers.json` has a quorum. Its nodes
+//! stop by themselves (see `superseded`), unless an operator has resumed them.
 
 use std::time::{Duration, Instant};
 

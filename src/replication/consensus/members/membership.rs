@@ -6,7 +6,7 @@
 //! initializes Raft. A node never adopts a second cluster id, so concurrent bootstraps cannot cause
 //! a split brain.
 //!
-//! A node takes part in that only if its [`StartPolicy`] allows it. Otherwise it looks for a
+//! A node takes part in that only if its [`Start`] decides so. Otherwise it looks for a
 //! cluster without a time limit, until `wallaby init` has chosen it to bootstrap one.
 
 use std::collections::BTreeMap;
@@ -25,10 +25,11 @@ use crate::cluster::split_brain::{listen_for_old_peers, replacement_message};
 use crate::peers::wire::{AdoptRequest, Greeting, GreetingReply, WireMember};
 use crate::raft::{Raft, membership};
 use wallaby_raft_log::{Member, Role};
-use wallaby_runtime::config::bootstrap::{DiscoveryResult, StartPolicy};
+use wallaby_runtime::config::bootstrap::DiscoveryResult;
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::Health;
 use wallaby_runtime::peers::call::{CallError, call};
+use wallaby_runtime::start::{Archive, Decision, Directory, Order, Peers, Reason, Start};
 use wallaby_runtime::tasks::blocking::{blocking, blocking_in_place};
 use wallaby_store::data_dir::identity::{Identity, random_u64};
 use wallaby_transport::{Endpoint, TransportError};
@@ -71,9 +72,10 @@ pub struct Membership {
     /// The nodes that want to bootstrap. The key is the Raft address, because a node that restarts
     /// with an empty data directory has a new Raft id at the same address.
     bootstrap_peers: Mutex<BTreeMap<String, BootstrapPeer>>,
-    /// Locked before `identity`.
-    policy: Mutex<StartPolicy>,
-    /// Wakes the search when the cluster id, the policy or the founders have changed.
+    start: Arc<Start>,
+    /// Keeps `wallaby init` and an unattended start from both beginning. Locked before `identity`.
+    founding: Mutex<()>,
+    /// Wakes the search when the cluster id, the facts or the founders have changed.
     changed: Notify,
     /// The members with which `wallaby init` has told this node to initialize Raft.
     founders: OnceLock<BTreeMap<u64, Member>>,
@@ -97,17 +99,17 @@ impl Membership {
         identity: Identity,
         member: Member,
         search: ClusterSearch,
+        start: &Arc<Start>,
     ) -> Arc<Self> {
-        let policy = if search.awaits_init {
-            StartPolicy::AwaitsInit(AWAITS_INIT.to_owned())
-        } else if search.initializer.is_some()
-            && search.bootstraps(&member.raft_addr)
-            && (identity.cluster.is_none() || identity.is_bootstrapper)
-        {
-            StartPolicy::Unknown("this node has no data, and is reading the archive".to_owned())
-        } else {
-            StartPolicy::Unattended
-        };
+        start.observe(|facts| {
+            facts.flags = search.flags(&member.raft_addr);
+            // A founder may not have initialized Raft.
+            if identity.cluster.is_some() && !identity.is_bootstrapper {
+                facts.directory = facts.directory.max(Directory::Unwritten);
+            } else if search.initializer.is_none() {
+                facts.archive = Archive::Empty;
+            }
+        });
         Arc::new(Self {
             dir,
             identity: Mutex::new(identity),
@@ -117,7 +119,8 @@ impl Membership {
             rejections: Mutex::default(),
             last_greeting_error: Mutex::default(),
             bootstrap_peers: Mutex::default(),
-            policy: Mutex::new(policy),
+            start: Arc::clone(start),
+            founding: Mutex::default(),
             changed: Notify::new(),
             founders: OnceLock::new(),
             admitted_flag: Arc::default(),
@@ -226,6 +229,21 @@ impl Membership {
         endpoint: &Endpoint,
         pristine: bool,
     ) -> Result<(ClusterId, BootstrapAction), Error> {
+        let found = self.find_cluster(endpoint, pristine).await?;
+        self.start.observe(|facts| {
+            facts.directory = facts.directory.max(Directory::Unwritten);
+            if !self.search.is_archived {
+                facts.archive = Archive::Empty;
+            }
+        });
+        Ok(found)
+    }
+
+    async fn find_cluster(
+        &self,
+        endpoint: &Endpoint,
+        pristine: bool,
+    ) -> Result<(ClusterId, BootstrapAction), Error> {
         let Identity {
             cluster,
             is_bootstrapper,
@@ -244,7 +262,7 @@ impl Membership {
         // An unreachable archive must not delay a join.
         tokio::select! {
             found = self.search_cluster(endpoint) => found,
-            never = self.decide_policy() => match never {},
+            never = self.read_archives() => match never {},
         }
     }
 
@@ -289,35 +307,32 @@ impl Membership {
         }
     }
 
-    /// Reads the archives until the policy is known, and logs why the node waits. Never returns.
-    async fn decide_policy(&self) -> Infallible {
-        let is_unknown = |policy: &StartPolicy| matches!(policy, StartPolicy::Unknown(_));
-        let mut logged = None;
+    /// Reads the archives for as long as the decision waits for that. Never returns.
+    async fn read_archives(&self) -> Infallible {
         loop {
-            let initializer = self.search.initializer.clone();
-            if let Some(initializer) = initializer.filter(|_| is_unknown(&self.policy.lock())) {
-                let found = blocking(move || initializer.start_policy()).await;
-                let mut policy = self.policy.lock();
-                // `wallaby init` may have begun meanwhile.
-                if is_unknown(&policy) {
-                    *policy = found;
-                    self.changed.notify_one();
-                }
+            if let Some(initializer) = self.search.initializer.clone()
+                && let Decision::Wait(Reason::Reading | Reason::Unreadable(_)) =
+                    self.start.decision()
+            {
+                let read = blocking(move || initializer.read_archives()).await;
+                let read = read.unwrap_or_else(|it| (Archive::Unreadable(it.to_string()), None));
+                self.start.observe(|it| (it.archive, it.source) = read);
+                self.changed.notify_one();
             }
-            if let Some(reason) = self.obstacle().filter(|it| Some(it) != logged.as_ref()) {
-                tracing::warn!("{reason}");
-                logged = Some(reason);
-            }
-            tokio::time::sleep(POLICY_INTERVAL).await;
+            tokio::time::sleep(ARCHIVE_INTERVAL).await;
         }
     }
 
-    /// Why this node would not start a cluster by itself, if its flags or its archive prevent that.
+    /// Why a node without data would not start a cluster by itself, if it waits.
     pub fn obstacle(&self) -> Option<String> {
-        match &*self.policy.lock() {
-            StartPolicy::Unattended => None,
-            StartPolicy::Unknown(reason) | StartPolicy::AwaitsInit(reason) => Some(reason.clone()),
-        }
+        let facts = self.start.facts();
+        let decision = wallaby_runtime::start::decide(&facts);
+        let reason = decision.reason();
+        Some(
+            reason
+                .filter(|_| facts.directory == Directory::Empty)?
+                .to_string(),
+        )
     }
 
     /// The number of nodes with which this one is willing to bootstrap, or 0.
@@ -328,12 +343,11 @@ impl Membership {
     /// Leaves the start of the cluster to `wallaby init`. Returns false if that is too late,
     /// because an unattended start has begun.
     pub fn await_init(&self) -> bool {
-        let mut policy = self.policy.lock();
-        match *policy {
-            StartPolicy::Unattended if self.is_bootstrapper() => return false,
-            StartPolicy::AwaitsInit(_) => {}
-            _ => *policy = StartPolicy::AwaitsInit(AWAITS_INIT.to_owned()),
+        let _turn = self.founding.lock();
+        if self.obstacle().is_none() && self.is_bootstrapper() {
+            return false;
         }
+        self.start.observe(|facts| facts.order = Order::Init);
         true
     }
 
@@ -383,12 +397,11 @@ impl Membership {
         Ok(())
     }
 
-    /// Like [`Self::own_cluster_id`], if the policy allows a start without an operator.
+    /// Like [`Self::own_cluster_id`], if the node may start a cluster without an operator.
     fn unattended_cluster_id(&self) -> Result<Option<ClusterId>, Error> {
-        // The lock keeps `wallaby init` from beginning at the same time.
-        let policy = self.policy.lock();
-        match *policy {
-            StartPolicy::Unattended => self.own_cluster_id(),
+        let _turn = self.founding.lock();
+        match self.start.decision() {
+            Decision::Found => self.own_cluster_id(),
             _ => Ok(None),
         }
     }
@@ -455,7 +468,9 @@ impl Membership {
         let first = bootstrap_members.keys().next() == Some(&self.raft_id());
         match (mine, replies.cluster()) {
             (Some(mine), Some(theirs)) if mine != theirs => Err(other_cluster(mine, theirs)),
-            (None, Some(theirs)) => {
+            (None, Some(theirs))
+                if self.start.observe(|it| it.peers = Peers::Cluster) == Decision::Join =>
+            {
                 self.adopt(theirs.0)?;
                 endpoint.assign(theirs)?;
                 Ok(Some((theirs, BootstrapAction::Wait)))
@@ -597,8 +612,8 @@ impl Membership {
                 _ if is_replaced && member_addrs.is_empty() => return,
                 // The node of the other cluster is at the address of one of this cluster's members,
                 // so `--join` is correct and that node is misconfigured. Only warn; see
-                // `split_brain`.
-                Some(theirs) if members.other_cluster == Some(theirs) && !is_replaced => {
+                // `split_brain` and `superseded`.
+                Some(theirs) if members.other_cluster == Some(theirs) => {
                     let reason = "a node of another cluster has the address of a member";
                     return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
                 }
@@ -606,9 +621,6 @@ impl Membership {
                     if matches!(recovered_from(&self.dir, mine), Ok(Some(_))) {
                         let reason = "a --join node is not part of the recovered cluster";
                         return tracing::warn!(cluster = %mine, theirs = %theirs, reason);
-                    }
-                    if is_replaced {
-                        return health.fail_permanently(REPLACED.to_owned());
                     }
                     let error = other_cluster(mine, theirs).to_string();
                     let is_alone = config.nodes().map(|(id, _)| *id).eq([self.raft_id()]);
@@ -703,12 +715,6 @@ fn other_cluster(mine: ClusterId, theirs: ClusterId) -> Error {
     ))
 }
 
-const REPLACED: &str = "a recovery has replaced this node's cluster, so its data must not be \
-    served again. To rejoin, move everything but `databases` out of the data directory, and start \
-    the node with the same flags";
-/// Why a node that awaits `wallaby init` does not serve.
-const AWAITS_INIT: &str = "this node has no data, and joins its cluster by itself. For a new \
-    cluster, run `wallaby init`. Only if all nodes were lost, run `wallaby init --recover`";
 /// This message and the next match rqlite's.
 const SINGLE_NODE_CANNOT_JOIN: &str = "node is the only node in a single-node cluster, joining \
     other clusters not supported";
@@ -717,7 +723,7 @@ const NON_VOTER_CANNOT_BOOTSTRAP: &str = "cannot create a new non-voting node wi
 const BOOTSTRAP_PEERS_MAX: usize = 64;
 /// A node that still wants to bootstrap repeats its greeting much sooner than this.
 const BOOTSTRAP_PEER_TTL: Duration = Duration::from_secs(10);
-const POLICY_INTERVAL: Duration = Duration::from_secs(2);
+const ARCHIVE_INTERVAL: Duration = Duration::from_secs(2);
 const GREETING_INTERVAL: Duration = Duration::from_millis(300);
 /// This can be short, because a connection attempt continues after its request has timed out, and
 /// the next round of greetings uses the connection.

@@ -186,7 +186,9 @@ pub(super) async fn create(slot: &Slot, request: BackupRequest) -> Result<Backup
     let permit = slot.backups.begin(has_token, request.timeout).await;
     let permit = permit.ok_or_else(busy)?;
     let deadline = Instant::now() + request.timeout;
-    if request.is_local {
+    if slot.health.host.start.is_refused() {
+        // The node has no leader, and its copy may be the last of some writes.
+    } else if request.is_local {
         replica.reads.check_locally_readable(deadline).await?;
     } else {
         let index_key = ReadIndexKey {

@@ -12,6 +12,7 @@ use crate::slot::Slot;
 use wallaby_raft_log::{Member, Role};
 use wallaby_runtime::health::checks::Problem;
 use wallaby_runtime::requests::{LeaderError, RequestError};
+use wallaby_runtime::start::{Start, Successor};
 use wallaby_runtime::status::MemberStatus;
 use wallaby_runtime::tasks::Tasks;
 use wallaby_runtime::tasks::timers::Timers;
@@ -74,6 +75,36 @@ impl<'a> Group<'a> {
     pub fn departed_voters(self) -> Vec<String> {
         let replica = self.slot.cell.get();
         replica.map_or_else(Vec::new, |replica| replica.intended_size.census().departed)
+    }
+
+    /// The owner of the decision whether this replica serves.
+    #[must_use]
+    pub fn start(self) -> &'a Start {
+        &self.slot.health.start
+    }
+
+    /// On the leader, waits briefly until [`Self::start`] knows whether the archive is ahead.
+    pub async fn compare_with_archive(self) {
+        if let Some(replica) = self.slot.cell.get()
+            && replica.group.consensus.leading().is_some()
+        {
+            self.start()
+                .settle(replica.store.settings.clock.last())
+                .await;
+        }
+    }
+
+    /// Lets this node serve again in spite of `successor`.
+    ///
+    /// # Errors
+    ///
+    /// `Failed` if that cannot be recorded.
+    pub async fn resume(self, successor: Successor) -> Result<(), RequestError> {
+        let Some(lookout) = self.slot.lookout() else {
+            return Ok(());
+        };
+        let resumed = lookout.resume(successor).await;
+        resumed.map_err(|error| RequestError::Failed(error.to_string()))
     }
 
     /// Whether this replica is in service, and has a vote.

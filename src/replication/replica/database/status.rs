@@ -13,6 +13,7 @@ use wallaby_pages::StartLock;
 use wallaby_runtime::requests::changes::ChangeStatus;
 use wallaby_runtime::requests::session::TransactionStats;
 use wallaby_runtime::requests::{Freshness, RequestError};
+use wallaby_runtime::start::Reason;
 use wallaby_runtime::status::{MemberRole, MemberStatus, NodeStatus};
 use wallaby_store::commit::traced::TracedStage;
 
@@ -67,7 +68,8 @@ impl Monitor<'_> {
             removed: slot.health.removal_reason(),
             low_disk_space: slot.disk_space.low_space_warning(),
             disk_hung: slot.health.disk.describe(),
-            start_blocked: slot.disk_space.start_blocked(),
+            start_blocked: (self.refusal().map(|reason| reason.to_string()))
+                .or_else(|| slot.disk_space.start_blocked()),
             database_path: database_path(&slot.options.data_dir),
             ..NodeStatus::default()
         };
@@ -80,6 +82,15 @@ impl Monitor<'_> {
             status.start_blocked = slot.membership.join_rejection();
         }
         status
+    }
+
+    /// Why this node serves no database, if a recovery has replaced its cluster.
+    #[must_use]
+    pub fn refusal(self) -> Option<Reason> {
+        let start = &self.slot.health.host.start;
+        start
+            .is_refused()
+            .then(|| start.decision().reason().cloned())?
     }
 
     /// Whether this node has started or found a cluster. Until then it has no data.
@@ -103,7 +114,7 @@ impl Monitor<'_> {
                     && replica.group.consensus.contact().since_contact().is_none()
             }
         };
-        let has_limit = slot.membership.obstacle().is_none();
+        let has_limit = slot.membership.obstacle().is_none() && !search.awaits_init;
         is_outside && has_limit && search.started.elapsed() > search.timeout
     }
 
@@ -111,7 +122,7 @@ impl Monitor<'_> {
     #[must_use]
     pub fn may_start_empty(self) -> bool {
         let (membership, options) = (&self.slot.membership, &self.slot.options);
-        let is_protected = options.cluster_exists || options.is_archived || options.replica;
+        let is_protected = options.is_archived || options.replica;
         let member = &membership.member;
         // A node that only its own machine can reach is for development.
         let is_local = [&member.raft_addr, &member.http_addr]

@@ -120,6 +120,7 @@ impl HealthMonitor {
         let sync_latency = self.health.disk.calls.sync_latency();
         // These conditions are logged where they arise.
         let derived = [
+            (Check::Start, self.health.start.problem()),
             (Check::AutoRestore, restores.then(restore_pending)),
             (Check::Service, awaits_peer.then(peer_restore_pending)),
             (Check::Corruption, corruption(&corrupt)),

@@ -262,6 +262,7 @@ impl Replica {
         timeout: Duration,
     ) -> Result<Vec<Result<WriteSummary, RequestError>>, LeaderError> {
         self.restore.check_restored()?;
+        self.settings_leader.check_started().await?;
         self.settings_leader.apply_flags().await?;
         let deadline = Instant::now() + timeout;
         let mut summaries = Vec::with_capacity(requests.len());

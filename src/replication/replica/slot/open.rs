@@ -16,6 +16,7 @@ use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_store::data_dir::expect_no_foreign_copy;
 use wallaby_store::disk::space::BlockedOperation;
 use wallaby_store::recovery::{Recovered, recover};
+use wallaby_transport::GroupId;
 use wallaby_wal::ClusterId;
 
 /// Finds the cluster, runs recovery if it has not run yet, starts Raft, and fills the slot.
@@ -44,6 +45,10 @@ pub(super) async fn open_replica(
         slot.health.incidents.record_log_discard(finding.clone());
     }
     endpoint.assign(id)?;
+    let is_start = slot.id == GroupId::DEFAULT && matches!(slot.cell.state(), SlotState::Opening);
+    if let Some(lookout) = slot.lookout().filter(|_| is_start && !pristine) {
+        lookout.before_serving(membership.raft_id()).await?;
+    }
     let last = recovered.log.last().map_or(0, |last| last.index);
     relocation::check_up_to_date(&slot.node, options, membership.raft_id(), endpoint, last).await?;
     *slot.log_files.lock() = Some(Arc::clone(&recovered.log_files));

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use serde::{Deserialize, Serialize};
+
+use crate::start::{Archive, SourceArchive};
 use wallaby_api::init::{ArchiveSummary, Source};
 
 /// A source of peer addresses in addition to
@@ -53,20 +55,8 @@ pub trait Initializer: fmt::Debug + Send + Sync {
     /// Whether `source` is the one that was last prepared.
     fn is_prepared(&self, source: &Source) -> bool;
 
-    /// Whether the archives allow a start without an operator.
-    fn start_policy(&self) -> StartPolicy;
-}
-
-/// Whether a node without data may start a cluster by itself. Each string tells the operator why
-/// it does not. The node joins an existing cluster in any case.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum StartPolicy {
-    /// It may, if its flags ask for that.
-    Unattended,
-    /// That depends on an archive that has not been read yet.
-    Unknown(String),
-    /// Only `wallaby init` starts the cluster.
-    AwaitsInit(String),
+    /// Reads the node's own archive, and the one that `--auto-restore` names, if any.
+    fn read_archives(&self) -> Result<(Archive, Option<SourceArchive>), InitializerError>;
 }
 
 /// The reason an [`Initializer`] rejects a source.
@@ -89,7 +79,7 @@ pub struct Recovery {
     pub members: Vec<RecoveryMember>,
     /// Further members by Raft ID, which have no log and will copy this node's database.
     pub joining: BTreeMap<u64, RecoveryMember>,
-    /// The file that was read. It gets the extension `info` when recovery is complete.
+    /// The file that was read: the node's order, or a `peers.json`.
     pub file: PathBuf,
 }
 

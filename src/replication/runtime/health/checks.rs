@@ -33,6 +33,8 @@ macro_rules! checks {
 checks! {
     /// The node has not joined a cluster, was removed from it, or has stopped serving.
     Service = "service",
+    /// A recovery has replaced the cluster, or the archive has commits that a database lacks.
+    Start = "start",
     /// The database has recently failed, and was reopened.
     Reopened = "reopened",
     /// A thread has panicked since the process started.
@@ -141,9 +143,11 @@ impl Check {
             Self::SchemaRead | Self::DiskSpace => is_critical.then_some(Effect::Disables),
             Self::DiskSlow => Some(Effect::Weakens),
             Self::Corruption | Self::NodeCertificate => is_critical.then_some(Effect::Weakens),
-            Self::Leader | Self::WriteWait | Self::RequestFailures | Self::AutoRestore => {
-                Some(available)
-            }
+            Self::Start
+            | Self::Leader
+            | Self::WriteWait
+            | Self::RequestFailures
+            | Self::AutoRestore => Some(available),
             Self::Memory | Self::MountCommit | Self::HttpCertificate => {
                 is_critical.then_some(available)
             }

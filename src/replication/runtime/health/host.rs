@@ -1,5 +1,6 @@
 //! The state of the threads that all databases of a host share.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -7,11 +8,16 @@ use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::health::checks::Problem;
+use crate::start::Start;
 use wallaby_pages::DiskCalls;
+use wallaby_transport::GroupId;
 
 /// What a host observes about its threads. It affects the health of each of its databases.
 #[derive(Default)]
 pub struct HostHealth {
+    /// The start of the default database, which decides for the whole node.
+    pub start: Arc<Start>,
+    named_starts: Mutex<HashMap<GroupId, Arc<Start>>>,
     pub(crate) disk_calls: DiskCalls,
     /// The first panic.
     panic: Mutex<Option<String>>,
@@ -33,6 +39,25 @@ impl HostHealth {
     /// Has the calling thread's later calls to the disk watched on behalf of all databases.
     pub fn attach_thread(&self) {
         self.disk_calls.attach_thread();
+    }
+
+    /// The start of a group's replica on this host.
+    pub fn start_of(&self, group: GroupId) -> Arc<Start> {
+        if group == GroupId::DEFAULT {
+            return Arc::clone(&self.start);
+        }
+        let create = || Arc::new(Start::at(self.start.time));
+        Arc::clone(self.named_starts.lock().entry(group).or_insert_with(create))
+    }
+
+    /// Forgets the start of a replica that is gone.
+    pub fn forget_start(&self, group: GroupId) {
+        self.named_starts.lock().remove(&group);
+    }
+
+    /// Whether the catalog or a named database holds its writes, because its archive is ahead.
+    pub fn has_named_behind(&self) -> bool {
+        self.named_starts.lock().values().any(|it| it.is_behind())
     }
 
     /// Asks the process to close its databases, and to start anew.

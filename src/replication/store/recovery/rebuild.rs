@@ -21,8 +21,7 @@
 //! |           | per peer: `peer` and a Raft address |
 //!
 //! In state `moving`, the node finishes moving its files before it does anything else. A `rebuild`
-//! file with only `wanted` and a reason schedules a rebuild for the next start. A third file,
-//! `successor`, has the ID of a cluster that a node without data is to join at its next start.
+//! file with only `wanted` and a reason schedules a rebuild for the next start.
 
 mod archived;
 mod old_pages;
@@ -36,6 +35,7 @@ use std::{fmt, fs};
 
 use crate::data_dir::identity::{Identity, random_u64};
 use crate::data_dir::member_list::MemberList;
+use crate::data_dir::order::Order;
 use crate::data_dir::{PLAN_FILE, text_file};
 use crate::recovery::{is_log_lost, recover};
 use wallaby_pages::CheckpointRecord;
@@ -47,7 +47,7 @@ use wallaby_runtime::tasks::blocking::blocking_in_place;
 use wallaby_wal::ClusterId;
 
 /// Names the folder in the data directory where a recovery keeps the copies that it sets aside.
-#[derive(Clone, Copy, Debug, serde::Deserialize, serde::Serialize)]
+#[derive(Clone, Copy, Debug, serde::Deserialize, PartialEq, serde::Serialize)]
 pub struct Aside(pub u64);
 
 impl fmt::Display for Aside {
@@ -176,30 +176,18 @@ fn apply_whole_log(options: &DatabaseConfig) -> Result<(), Error> {
     Ok(())
 }
 
-/// Has a node without a database join `successor` at its next start. Blocks.
-///
-/// # Errors
-///
-/// `Io` if the file cannot be written.
-pub fn follow(dir: &Path, successor: ClusterId) -> Result<(), Error> {
-    text_file::save(dir, SUCCESSOR, format!("{:x}\n", successor.0))
-}
-
 fn move_to_successor(node: &NodeConfig, dir: &Path) -> Result<(), Error> {
-    let Some(text) = text_file::load(dir, SUCCESSOR)? else {
+    let Some(successor) = Order::load(dir)?.follows else {
         return Ok(());
     };
-    let successor = u128::from_str_radix(text.trim_end(), 16).ok();
-    if let Some(successor) = successor.filter(|_| !dir.join(CheckpointRecord::FILE_NAME).exists()) {
+    if !dir.join(CheckpointRecord::FILE_NAME).exists() {
         let name = node.name.as_deref();
         let mut identity = Identity::load_or_create(dir, name, node.advertised_raft_addr())?;
         discard_log(dir)?;
         identity.cluster = Some(ClusterId(successor));
         identity.save(dir)?;
     }
-    let removed = fs::remove_file(dir.join(SUCCESSOR));
-    let synced = removed.and_then(|()| fs::File::open(dir)?.sync_all());
-    synced.map_err(Error::io("remove the file that names the successor"))
+    Order::update(dir, |order| order.follows = None)
 }
 
 /// The Raft addresses and names of the members at the last checkpoint of the database in `dir`, as
@@ -422,7 +410,6 @@ impl RebuildPlan {
     }
 }
 
-const SUCCESSOR: &str = "successor";
 /// The durable state that a rebuild moves aside.
 const QUARANTINED_FILES: [&str; 13] = [
     "log",

@@ -1,5 +1,5 @@
 //! `wallaby recover`: plans and performs the recovery of all databases that have lost their quorum,
-//! or whose replicas have diverged.
+//! whose replicas have diverged, or whose archive is ahead.
 //!
 //! A plan changes nothing, and needs neither a leader nor the catalog. The client then has each
 //! database recovered in turn: the default one, the catalog, and the named ones. Each recovery
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
 
@@ -21,8 +21,8 @@ use crate::groups::catalog_group::CatalogBootstrapper;
 use crate::lifecycle::reporter::Reporter;
 use crate::operations::Operations;
 use crate::peers::messages::{
-    COPY_TIMEOUT, Follow, ListDiverged, Presence, RecoverCatalog, RecoverFrom, Refound, SetAside,
-    Survivor,
+    COPY_TIMEOUT, Follow, ListDiverged, Presence, RecoverCatalog, RecoverFrom, Refound, Resume,
+    SetAside, Survivor,
 };
 use crate::peers::nodes::{Nodes, Roster};
 use crate::record::{DatabaseId, DatabaseRecord, DatabaseState, GroupKey, Source};
@@ -35,6 +35,7 @@ use crate::recovery::survivors::Survivors;
 use wallaby_api::recover::{Confirmed, DatabasePlan, Plan, RecoverRequest};
 use wallaby_replica::Database;
 use wallaby_replica::rebuild::Aside;
+use wallaby_runtime::start::{Order, Peers};
 use wallaby_transport::GroupId;
 
 /// Serves the requests of `wallaby recover`, on any node.
@@ -65,6 +66,11 @@ struct Attempt<'a> {
 impl Recoverer {
     /// Returns the plan, or performs the part of it that the request confirms.
     pub(crate) async fn serve(&self, request: &RecoverRequest) -> Result<Plan> {
+        if request.resume {
+            return self.resume().await;
+        } else if let Some(reason) = self.default.monitor().refusal() {
+            return Err(DatabaseError::Invalid(reason.to_string()));
+        }
         let call = RollCall::take(&self.nodes, self.refounder.presence().await).await?;
         if let Some(busy) = call.survivors.values().find(|node| node.is_recovering) {
             return Err(in_progress(&busy.name));
@@ -75,7 +81,11 @@ impl Recoverer {
             let has_data = node.log_index.is_some() || node.awaits_rebuild;
             (has_data && lost.contains(&node.name)) || lost.contains(&node.raft_addr)
         };
-        if let Some(node) = call.survivors.values().find(is_named) {
+        // When the command is repeated, replacements may have joined under those names.
+        let is_repeated = call.has_quorum() && call.any(|node| node.standing.is_recovered);
+        if let Some(node) = call.survivors.values().find(is_named)
+            && !is_repeated
+        {
             return Err(DatabaseError::Invalid(format!(
                 "node {} responds, so it is not lost; stop it, or remove it from --lost",
                 node.name
@@ -105,6 +115,33 @@ impl Recoverer {
             (Some(_), Some(node)) => {
                 let reason = format!("node {node} does not respond, and is not named as lost");
                 return Err(DatabaseError::Unavailable(reason));
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Has all members serve again in spite of the successor that this node has met.
+    async fn resume(&self) -> Result<Plan> {
+        let facts = self.default.group().start().facts();
+        let ((Order::Stop(successor), _) | (_, Peers::Successor(successor))) =
+            (facts.order, facts.peers)
+        else {
+            return Err(DatabaseError::Invalid(NOT_STOPPED.to_owned()));
+        };
+        let members = self.default.group().members();
+        let addrs = members.iter().map(|it| (&it.name, &it.raft_addr));
+        let (roster, request) = (&self.nodes.roster_at(addrs), &Resume(successor));
+        let calls = members.iter().map(|member| async move {
+            let local = Box::pin(self.refounder.resume(request.clone()));
+            let resumed = roster.call_or(&member.name, request, RESUME_TIMEOUT, local);
+            (member.name.clone(), resumed.await)
+        });
+        let mut plan = Plan::default();
+        for (name, resumed) in join_all(calls).await {
+            match resumed {
+                Ok(()) => plan.survivors.push(name),
+                Err(error) if name == *self.nodes.own() => return Err(error),
+                Err(_) => plan.silent.push(name),
             }
         }
         Ok(plan)
@@ -304,14 +341,18 @@ impl Attempt<'_> {
         let is_at_rest = record.source.is_none() && record.target.is_empty();
         // A sleeping replica notices a divergence only when it wakes. If the default database has
         // one, a plan that woke none would hide most of its losses.
-        let may_have_diverged = self.diverged.contains(&key.id)
-            || self.call.survivors.values().any(|node| node.has_diverged);
+        let may_have_diverged =
+            self.diverged.contains(&key.id) || self.call.any(|node| node.has_diverged);
+        // The same goes for an archive that is ahead, and volumes go back in time as a whole.
+        let may_be_behind = self.only.is_some()
+            || (self.call).any(|node| node.standing.is_behind || node.standing.has_named_behind);
         // The cluster itself restores a database that comes from the archive.
         let is_restored = record.group.is_none() && record.source == Some(Source::Archive);
         if record.state() == DatabaseState::Creating
             || (is_restored && record.failure.is_none())
             || (is_at_rest
                 && !may_have_diverged
+                && !may_be_behind
                 && survivors
                     .has_majority(self.roster(), key, &record.nodes)
                     .await)
@@ -373,6 +414,7 @@ impl Attempt<'_> {
                 end: replica.and_then(|(_, replica)| replica.log_end()),
                 aside: Aside(confirmed.aside),
                 others: Vec::from_iter(others.map(|it| (it.name.clone(), it.raft_addr.clone()))),
+                voters: (!choice.keeps_quorum()).then(|| self.call.voters.clone()),
             }
         };
         if choice.keeps_quorum() {
@@ -547,10 +589,10 @@ impl Attempt<'_> {
     }
 }
 
-/// Whether a group has a quorum, and every replica follows its leader.
+/// Whether a group has a quorum that accepts writes, and every replica follows its leader.
 fn is_intact(replicas: &[(String, Survivor)]) -> bool {
     replicas.iter().any(|(_, replica)| replica.has_quorum)
-        && !replicas.iter().any(|(_, replica)| replica.has_diverged)
+        && !(replicas.iter()).any(|(_, replica)| replica.has_diverged || replica.is_behind)
 }
 
 /// No node has a directory for the default group, so a record without a group finds no replica.
@@ -564,6 +606,9 @@ fn key_of(record: &DatabaseRecord) -> GroupKey {
 const CHANGED: &str = "its copies have changed since the plan; stop the applications, and repeat \
     the command";
 const COMPLETION: &str = "it is completed with the databases that the nodes and the archive have";
+const NOT_STOPPED: &str = "no recovery has stopped this node; name a node that one has stopped \
+    with --host";
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 const COMPARISONS_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client waits for a named database. A slower recovery continues without the client.

@@ -126,7 +126,7 @@ impl Databases {
             seeds,
             directory.scratch(),
         );
-        let survivors = Survivors::new(default, &nodes, &table, &directory);
+        let survivors = Survivors::new(default, &nodes, &table, &directory, &resources.health);
         let supervisor = Supervisor::new(&catalog, &nodes, &table, &inventory, &opener, &tasks);
         let local_scrub = LocalScrub::new(default, &catalog, &nodes, registry, &inventory, &table);
         let archiving = operations.clone().filter(|_| default.config().is_archived);
@@ -433,6 +433,7 @@ impl Handlers {
             Request::SetAside(call) => respond(call, |call| self.survivors.set_aside(call)),
             Request::ListDiverged => respond(ListDiverged, |_| self.survivors.diverged()),
             Request::Presence => respond(GetPresence, |_| self.refounder.presence().map(Ok)),
+            Request::Resume(call) => respond(call, |call| self.refounder.resume(call)),
             Request::Follow(call) => respond(call, |call| self.refounder.follow(call)),
             Request::Refound(call) => respond(call, |call| self.refounder.refound(call)),
             Request::HasReplica(call) => {

@@ -27,8 +27,9 @@ use crate::record::DatabaseId;
 use wallaby_mutants::Bug;
 use wallaby_replica::Database;
 use wallaby_runtime::health::checks::{Check, Problem};
-use wallaby_runtime::health::promises::{Promise, Verdict};
+use wallaby_runtime::health::promises::{Judgement, Promise, Verdict};
 use wallaby_runtime::health::report::{ClusterHealth, PendingCheck};
+use wallaby_runtime::start::Reason;
 use wallaby_runtime::tasks::timers::wait_for_multiple;
 use wallaby_transport::GroupId;
 
@@ -125,7 +126,30 @@ impl Assessor {
         }
     }
 
+    /// A node that a recovery has stopped has one problem. The remedies of its symptoms would harm.
+    fn refused(&self, reason: &Reason) -> ClusterHealth {
+        let mut health = self.default.monitor().health();
+        health.findings.clear();
+        health.pending.clear();
+        let problem = Problem::critical(reason.cause(), reason.remedy());
+        health.add(Check::Start, self.nodes.own(), None, problem);
+        for promise in Promise::ALL {
+            health.promises[promise] = Judgement {
+                verdict: Verdict::Broken,
+                reason: "a recovery has replaced this cluster".to_owned(),
+            };
+        }
+        health
+    }
+
     async fn assess(&self, recent: &[DatabaseProblem]) -> ClusterHealth {
+        match self.default.monitor().refusal() {
+            Some(reason) => self.refused(&reason),
+            None => self.assess_serving(recent).await,
+        }
+    }
+
+    async fn assess_serving(&self, recent: &[DatabaseProblem]) -> ClusterHealth {
         let monitor = self.default.monitor();
         // The periodic poll notices when a silent node returns, so no request waits for one.
         let polling = monitor.poll_members(&|_, has_replied| has_replied != Some(false), TIMEOUT);

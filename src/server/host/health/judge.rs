@@ -283,7 +283,12 @@ impl<'a> Judge<'a> {
         } else {
             "existing backups are not affected"
         };
-        self.lower(Promise::Recoverable, name, quorum, || {
+        // An outage loses no backup.
+        let recoverable = match quorum {
+            Verdict::Broken => Verdict::Unknown,
+            other => other,
+        };
+        self.lower(Promise::Recoverable, name, recoverable, || {
             if quorum == Verdict::Broken {
                 format!("cannot be confirmed without a leader; {unaffected}")
             } else {

@@ -24,10 +24,11 @@ use wallaby_runtime::health::promises::Capacity;
 use wallaby_runtime::health::report::{
     Finding, LoadProgress, ReplicaStatus, ScrubAges, VerificationAges,
 };
+use wallaby_runtime::start::Successor;
 use wallaby_runtime::status::mounts::MountsStatus;
 use wallaby_transport::{GroupId, Priority};
 
-pub(crate) const HOSTS: GroupId = GroupId(u128::MAX);
+pub(crate) const HOSTS: GroupId = GroupId::HOSTS;
 /// The timeout of a request that copies a whole database. If the peer stops, the request fails much
 /// sooner.
 pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -94,6 +95,7 @@ calls! {
     SetAside, Control, SetAside => ();
     Follow, Control, Follow => ();
     Refound, Control, Refound => ();
+    Resume, Control, Resume => ();
     RecoverCatalog, Control, RecoverCatalog => Option<String>;
     ListRecords, Data, ListRecords => Vec<ReplicaRecord>;
     CompareSleepers, Data, CompareSleepers => Vec<(GroupKey, Commit)>;
@@ -207,7 +209,14 @@ pub(crate) struct Follow {
     pub(crate) aside: Aside,
     /// The names and Raft addresses of the other survivors.
     pub(crate) others: Vec<(String, String)>,
+    /// If the cluster is replaced, the names of the voters that it should have.
+    #[serde(default)]
+    pub(crate) voters: Option<Vec<String>>,
 }
+
+/// Has a node serve again, although a recovery has made this cluster from its own.
+#[derive(Clone, Deserialize, Serialize)]
+pub(crate) struct Resume(pub(crate) Successor);
 
 /// Has a node found a cluster that replaces this one.
 #[derive(Clone, Deserialize, Serialize)]
@@ -354,6 +363,9 @@ pub(crate) struct Survivor {
     pub(crate) has_quorum: bool,
     /// Whether the replica keeps its own history instead of its leader's.
     pub(crate) has_diverged: bool,
+    /// Whether the replica leads, and holds its writes because the archive has newer commits.
+    #[serde(default)]
+    pub(crate) is_behind: bool,
     /// For the default database: the group of the catalog.
     pub(crate) catalog: Option<GroupId>,
     /// `None` if the replica has no commit.
@@ -389,6 +401,24 @@ pub(crate) struct Presence {
     pub(crate) voter_sets: Vec<BTreeSet<u64>>,
     /// The Raft addresses at which the node looks for its cluster.
     pub(crate) join: Vec<String>,
+    #[serde(default)]
+    pub(crate) standing: Standing,
+}
+
+/// What a node knows about old volumes and earlier recoveries.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(crate) struct Standing {
+    /// The names of the voters that the cluster has, or has lost.
+    pub(crate) voters: Vec<String>,
+    /// Whether the node holds the writes of the default database, whose archive is ahead.
+    pub(crate) is_behind: bool,
+    /// Whether it holds those of any other.
+    pub(crate) has_named_behind: bool,
+    /// Whether `wallaby recover` has made its cluster.
+    pub(crate) is_recovered: bool,
+    /// Whether that cluster has yet to commit the record of its recovery.
+    pub(crate) awaits_record: bool,
 }
 
 /// What each node tells the others once per second.

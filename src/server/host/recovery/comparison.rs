@@ -49,6 +49,11 @@ pub(crate) enum Obstacle {
     Diverged,
     #[error("no copy provably has all commits; choose one with --from NODE or --from archive")]
     Unknown,
+    #[error(
+        "its writes are held for the commits that only the archive has; choose --from archive, or \
+         discard them as `wallaby status` says"
+    )]
+    Behind,
 }
 
 impl Copies {
@@ -66,7 +71,9 @@ impl Copies {
             archived: Ok(None),
         };
         if let Some(operations) = operations {
-            let is_optional = copies.has_quorum() || from == Some(&RecoverFrom::Survivor);
+            let is_behind = copies.replicas.iter().any(|(_, replica)| replica.is_behind);
+            let is_optional =
+                (copies.has_quorum() && !is_behind) || from == Some(&RecoverFrom::Survivor);
             let limit = if is_optional {
                 OPTIONAL_STORE_TIMEOUT
             } else {
@@ -159,6 +166,10 @@ impl Copies {
                 position.ok_or(Obstacle::NoSuchCopy)?
             }
         };
+        let keeps_quorum = self.replicas.get(source).is_some_and(|it| it.1.has_quorum);
+        if keeps_quorum && self.replicas.iter().any(|(_, replica)| replica.is_behind) {
+            return Err(Obstacle::Behind);
+        }
         Ok(Choice {
             copies: self,
             source,
@@ -279,7 +290,7 @@ async fn read_archive(
         let found = copy.found.iter().map(|it| Mark::exact(*it, None).state());
         let history = History {
             earlier: found.collect(),
-            ..History::ending_with(Mark::exact(copy.end, None), copy.time.0)
+            ..History::ending_with(Mark::exact(copy.end, copy.process), copy.time.0)
         };
         (copy, history)
     }))

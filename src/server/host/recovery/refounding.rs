@@ -14,17 +14,16 @@
 //! majority of the surviving voters, so it cannot write alone if it is given up for lost and then
 //! returns, unless it was the only one.
 //!
-//! A node acts only at its start, before it runs Raft. The file `recovery.json` carries an
-//! [`Order`] across the restart, and `recovery.archive` has the download.
+//! A node acts only at its start, before it runs Raft. Its [`Order`] carries its part across the
+//! restart, and `recovery.archive` has the download.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use futures_util::future::{join_all, try_join_all};
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::roll_call::ask;
@@ -33,10 +32,11 @@ use crate::config::HostConfig;
 use crate::error::{DatabaseError, Result};
 use crate::history::Commit;
 use crate::operations::Operations;
-use crate::peers::messages::{Describe, Follow, Presence, Refound, Survivor, decode, encode};
+use crate::peers::messages::{Describe, Follow, Presence, Refound, Resume, Standing, Survivor};
 use crate::peers::nodes::Nodes;
 use wallaby_pages::CheckpointRecord;
-use wallaby_replica::{Database, rebuild, write_durably};
+use wallaby_replica::order::{Follower, Order, Recovered, Refounding};
+use wallaby_replica::{Database, rebuild};
 use wallaby_runtime::config::bootstrap::{Recovery, RecoveryMember};
 use wallaby_runtime::error::Error;
 use wallaby_runtime::health::host::HostHealth;
@@ -54,19 +54,6 @@ pub(crate) struct Refounder {
     tasks: Tasks,
     /// Held while this node works on an order.
     turn: tokio::sync::Mutex<()>,
-}
-
-/// What a node is to do at its next start.
-#[derive(Deserialize, Serialize)]
-struct Order {
-    /// The end of the log when the order was given. A later commit cancels the order. `None` once
-    /// that has been checked, and for a node without a log.
-    last_index: Option<u64>,
-    aside: rebuild::Aside,
-    /// The Raft addresses of the other survivors, by name.
-    others: Vec<(String, String)>,
-    /// If this node is the founder, its name and the other survivors after their restart.
-    founder: Option<(String, Vec<Presence>)>,
 }
 
 impl Refounder {
@@ -112,20 +99,46 @@ impl Refounder {
             members: saved.into_iter().flatten().chain(members).collect(),
             voter_sets: voter_sets.map(|set| set.into_keys().collect()).collect(),
             join: config.join.clone(),
+            standing: self.standing().await,
         }
+    }
+
+    async fn standing(&self) -> Standing {
+        let (dir, group) = (self.default.config().data_dir.clone(), self.default.group());
+        let order = blocking(move || Order::load(&dir).ok()?.recovered).await;
+        let applied = self.default.archiving().applied_state().ok();
+        let voters = group.members().into_iter().filter(|member| member.voter);
+        let voters = voters.map(|it| it.name).chain(group.departed_voters());
+        let mut voters = BTreeSet::from_iter(voters);
+        let order = order.zip(applied);
+        // The record of an interrupted recovery still names the voters that it has left behind.
+        let order = order.filter(|(order, applied)| order.from != applied.cluster.0);
+        voters.extend(order.iter().flat_map(|(order, _)| order.voters.clone()));
+        Standing {
+            voters: voters.into_iter().collect(),
+            is_behind: group.start().is_behind(),
+            has_named_behind: self.health.has_named_behind(),
+            is_recovered: applied.is_some_and(|it| it.settings.predecessors[0] != 0),
+            awaits_record: order.is_some() && self.default.restoring().check_restored().is_ok(),
+        }
+    }
+
+    /// Serves [`Resume`].
+    pub(crate) async fn resume(&self, Resume(successor): Resume) -> Result<()> {
+        Ok(self.default.group().resume(successor).await?)
     }
 
     /// Serves [`Follow`].
     pub(crate) async fn follow(&self, request: Follow) -> Result<()> {
         let following = async {
             let _turn = self.take_turn()?;
-            let order = Order {
+            let order = Refounding {
                 last_index: self.check_unchanged(request.end).await?,
                 aside: request.aside,
                 others: request.others,
                 founder: None,
             };
-            self.restart_with(&order).await
+            self.restart_with(order, request.voters).await
         };
         following.await.map_err(|error| self.refusal(error))
     }
@@ -178,13 +191,13 @@ impl Refounder {
         Result::<()>::from_iter(join_all(ordered).await)?;
         let others = own.others.iter();
         let others = try_join_all(others.map(|it| self.wait_set_aside(&it.0, &it.1))).await?;
-        let order = Order {
+        let order = Refounding {
             last_index: self.check_unchanged(own.end).await?,
             aside: own.aside,
             others: own.others,
             founder: Some((self.nodes.own().clone(), others)),
         };
-        self.restart_with(&order).await
+        self.restart_with(order, own.voters).await
     }
 
     fn take_turn(&self) -> Result<tokio::sync::MutexGuard<'_, ()>> {
@@ -229,7 +242,7 @@ impl Refounder {
         adopted.map_err(DatabaseError::unavailable)
     }
 
-    async fn wait_set_aside(&self, name: &str, addr: &str) -> Result<Presence> {
+    async fn wait_set_aside(&self, name: &str, addr: &str) -> Result<Follower> {
         let deadline = Instant::now() + RESTART_TIMEOUT;
         let mut failures = 0;
         while Instant::now() < deadline {
@@ -247,7 +260,14 @@ impl Refounder {
                     return Err(super::in_progress(name));
                 }
                 Some(node) if node.is_recovering => {}
-                Some(node) if node.awaits_rebuild && node.log_index.is_none() => return Ok(node),
+                Some(node) if node.awaits_rebuild && node.log_index.is_none() => {
+                    return Ok(Follower {
+                        name: node.name,
+                        raft_id: node.raft_id,
+                        raft_addr: node.raft_addr,
+                        is_read_replica: node.is_read_replica,
+                    });
+                }
                 Some(_) => return Err(super::changed(name)),
                 None => {}
             }
@@ -258,9 +278,16 @@ impl Refounder {
         )))
     }
 
-    async fn restart_with(&self, order: &Order) -> Result<()> {
-        let (dir, content) = (self.default.config().data_dir.clone(), encode(order));
-        let saved = blocking(move || write_durably(&dir, ORDER, &content)).await;
+    async fn restart_with(&self, part: Refounding, voters: Option<Vec<String>>) -> Result<()> {
+        let dir = self.default.config().data_dir.clone();
+        let from = self.default.archiving().applied_state()?.cluster.0;
+        let give = move |order: &mut Order| {
+            order.recovery = Some(part);
+            // An earlier recovery that was never recorded is completed by this one.
+            let from = order.recovered.as_ref().map_or(from, |it| it.from);
+            order.recovered = voters.map(|voters| Recovered { from, voters });
+        };
+        let saved = blocking(move || Order::update(&dir, give)).await;
         saved.map_err(DatabaseError::unavailable)?;
         self.health.restart("an operator is recovering the cluster");
         Ok(())
@@ -271,11 +298,8 @@ impl Refounder {
 /// completed when the database opens, through `config`.
 pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
     let dir = config.database.data_dir.clone();
-    let file = dir.join(ORDER);
-    let mut order: Order = match fs::read(&file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return cancel(&dir),
-        read => decode(&read.map_err(Error::io(format!("read {}", file.display())))?)
-            .map_err(|error| Error::Configuration(format!("{}: {error}", file.display())))?,
+    let Some(mut order) = Order::load(&dir)?.recovery else {
+        return cancel(&dir);
     };
     if let Some(index) = order.last_index.take() {
         let offline = wallaby_replica::recover_offline(&config.node, &config.database).await;
@@ -286,7 +310,7 @@ pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
             tracing::warn!("the database has changed since the plan; cancelling the recovery");
             return cancel(&dir);
         }
-        write_durably(&dir, ORDER, &encode(&order))?;
+        Order::update(&dir, |saved| saved.recovery = Some(order.clone()))?;
     }
     let (node, mut options) = (&config.node, config.database.clone());
     rebuild::resume(node, &mut options)?;
@@ -313,7 +337,7 @@ pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
     config.database.recovery = Some(Recovery {
         members: vec![member(name, node.advertised_raft_addr().to_owned(), true)],
         joining: BTreeMap::from_iter(joining),
-        file,
+        file: dir.join(Order::FILE),
     });
     Ok(())
 }
@@ -321,25 +345,19 @@ pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
 /// Whether `config` has a recovery that comes from an order, and not from `peers.json`.
 pub(crate) fn is_ordered(config: &HostConfig) -> bool {
     let recovery = config.database.recovery.as_ref();
-    recovery.is_some_and(|recovery| recovery.file.ends_with(ORDER))
+    recovery.is_some_and(|recovery| recovery.file.ends_with(Order::FILE))
 }
 
 /// Removes the order and the download, if there are any.
 pub(crate) fn cancel(dir: &Path) -> Result<(), Error> {
-    let remove = || {
-        if dir.join(ORDER).exists() {
-            fs::remove_file(dir.join(ORDER))?;
-            fs::File::open(dir)?.sync_all()?;
-        }
-        if dir.join(STAGED).exists() {
-            fs::remove_dir_all(dir.join(STAGED))?;
-        }
-        Ok(())
-    };
-    remove().map_err(Error::io("remove the files of a recovery"))
+    Order::update(dir, |order| order.recovery = None)?;
+    if dir.join(STAGED).exists() {
+        let removed = fs::remove_dir_all(dir.join(STAGED));
+        removed.map_err(Error::io("remove the download of a recovery"))?;
+    }
+    Ok(())
 }
 
-const ORDER: &str = "recovery.json";
 const STAGED: &str = "recovery.archive";
 const ARCHIVE_CHANGED: &str = "the archive has changed since the plan, so a node that seems lost \
     still writes to it; stop that node, and repeat the command";

@@ -17,6 +17,8 @@ pub(crate) struct RollCall {
     /// The names of the others, or their addresses if no log has their names.
     pub(crate) silent: Vec<String>,
     pub(crate) roster: Roster,
+    /// The names of the voters that the cluster should have.
+    pub(crate) voters: Vec<String>,
     /// The voters of the default database.
     voter_sets: Vec<BTreeSet<u64>>,
 }
@@ -66,6 +68,15 @@ impl RollCall {
         };
         let survivors = present().filter(is_survivor);
         let survivors = BTreeMap::from_iter(survivors.map(|it| (it.name.clone(), it.clone())));
+        let voters = newest.map(|node| node.standing.voters.clone());
+        let voters = voters
+            .filter(|voters| !voters.is_empty())
+            .unwrap_or_else(|| {
+                let is_replica =
+                    |name: &String| survivors.get(name).is_some_and(|it| it.is_read_replica);
+                let names = members.values().filter(|name| !is_replica(name));
+                Vec::from_iter(BTreeSet::from_iter(names.cloned()))
+            });
         let mut silent = BTreeSet::new();
         for (addr, name) in members {
             match replies.get(&addr) {
@@ -81,6 +92,7 @@ impl RollCall {
             voter_sets: newest.map(|it| it.voter_sets.clone()).unwrap_or_default(),
             silent: silent.into_iter().collect(),
             survivors,
+            voters,
         })
     }
 
@@ -94,7 +106,11 @@ impl RollCall {
 
     /// Whether the default database needs a recovery.
     pub(crate) fn is_broken(&self) -> bool {
-        !self.has_quorum() || self.survivors.values().any(|node| node.has_diverged)
+        !self.has_quorum() || self.any(|node| node.has_diverged || node.standing.is_behind)
+    }
+
+    pub(crate) fn any(&self, test: impl Fn(&Presence) -> bool) -> bool {
+        self.survivors.values().any(test)
     }
 
     /// The survivors that have yet to rejoin the default database.
@@ -104,7 +120,8 @@ impl RollCall {
                 .voter_sets
                 .iter()
                 .all(|set| set.contains(&node.raft_id));
-            node.log_index.is_some() && !node.awaits_rebuild && (is_voter || node.is_read_replica)
+            let has_copy = node.log_index.is_some() && !node.awaits_rebuild;
+            has_copy && !node.standing.awaits_record && (is_voter || node.is_read_replica)
         };
         let joining = self.survivors.values().filter(|node| !has_joined(node));
         joining.map(|node| node.name.clone()).collect()

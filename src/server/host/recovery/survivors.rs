@@ -18,7 +18,9 @@ use crate::peers::messages::{COPY_TIMEOUT, Describe, HasReplica, SetAside, Survi
 use crate::peers::nodes::{Nodes, Roster};
 use crate::record::GroupKey;
 use wallaby_pages::{Salvage, StartLock};
+use wallaby_replica::order::Order;
 use wallaby_replica::{Database, rebuild, scrub_files};
+use wallaby_runtime::health::host::HostHealth;
 use wallaby_runtime::requests::RequestError;
 use wallaby_runtime::tasks::blocking::blocking;
 use wallaby_transport::GroupId;
@@ -31,6 +33,7 @@ pub(crate) struct Survivors {
     nodes: Arc<Nodes>,
     table: Arc<ReplicaTable>,
     directory: Directory,
+    health: Arc<HostHealth>,
     /// The default database in the quarantine. It does not change, and takes long to verify.
     default_file: OnceCell<Option<Survivor>>,
 }
@@ -41,12 +44,14 @@ impl Survivors {
         nodes: &Arc<Nodes>,
         table: &Arc<ReplicaTable>,
         directory: &Directory,
+        health: &Arc<HostHealth>,
     ) -> Arc<Self> {
         Arc::new(Self {
             default: default.clone(),
             nodes: Arc::clone(nodes),
             table: Arc::clone(table),
             directory: directory.clone(),
+            health: Arc::clone(health),
             default_file: OnceCell::new(),
         })
     }
@@ -197,6 +202,9 @@ impl Survivors {
         let has_quorum = may_have_quorum
             && guard.group().divergence().is_none()
             && guard.catch_up(QUORUM_TIMEOUT).await.is_ok();
+        if has_quorum {
+            guard.group().compare_with_archive().await;
+        }
         let survivor = describe_log(&guard, request.sought, has_quorum).await?;
         if !guard.group().has_leader() {
             // No leader will close the replica, and the next recovery may need the capacity.
@@ -223,8 +231,15 @@ impl Survivors {
         let Some(quarantine) = blocking(move || rebuild::quarantine(&dir)).await else {
             return Ok(None);
         };
-        let cluster = self.default.archiving().applied_state()?.cluster;
-        let read = || blocking(move || describe_file(&quarantine, cluster));
+        let own = self.default.archiving().applied_state()?.cluster;
+        let dir = self.default.config().data_dir.clone();
+        let read = || {
+            blocking(move || {
+                // The node may have moved to a successor that has never sent it a copy.
+                let recovered = Order::load(&dir).ok().and_then(|order| order.recovered);
+                describe_file(&quarantine, recovered.map_or(own, |it| ClusterId(it.from)))
+            })
+        };
         self.default_file.get_or_try_init(read).await.cloned()
     }
 
@@ -234,6 +249,8 @@ impl Survivors {
         let lock = self.table.lock(key, Need::Takeover).await?;
         let (directory, table) = (self.directory.clone(), Arc::clone(&self.table));
         let changed = super::changed(self.nodes.own());
+        // Nothing holds the writes of this replica any more.
+        self.health.forget_start(key.id);
         blocking(move || {
             let _lock = lock;
             let end = scrub_files::log_end(&directory.replica(key.id), key.id).ok();
@@ -269,6 +286,7 @@ async fn describe_log(
         last: Some((last.term, last.node, last.index)),
         has_quorum,
         has_diverged: database.group().divergence().is_some(),
+        is_behind: database.group().start().is_behind(),
         catalog: state.settings.catalog.map(|it| GroupId(it.group.0)),
         history,
     }))
@@ -365,6 +383,7 @@ fn describe_file(dir: &Path, group: ClusterId) -> Result<Option<Survivor>> {
         last: None,
         has_quorum: false,
         has_diverged: false,
+        is_behind: false,
         catalog: settings.catalog.map(|it| GroupId(it.group.0)),
         history: Some(History {
             earlier,

@@ -168,6 +168,7 @@ components:
               from:
                 description: A node's ID, `archive` or `survivor`, if no copy has all commits.
                 type: [string, 'null']
+              resume: {description: Serve again after a mistaken recovery., type: boolean}
               confirmed:
                 description: Two values from the plan. Without them, nothing is changed.
                 type: [object, 'null']

@@ -179,6 +179,13 @@ async fn dispatch(
         }
         (Err(error), _) => Err(error),
     };
+    if let Ok((routed, _)) = &selected
+        && routed.route.serves_rows()
+        && let Some(reason) = server.database.monitor().refusal()
+    {
+        body::ignore(request).await;
+        return failure::of_request(routed.route, &reason.rejection());
+    }
     match selected {
         Ok((routed, None)) if routed.route.permits(&routed.client) => {
             serve_while_permitted(server, routed, &context, request).await

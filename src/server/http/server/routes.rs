@@ -131,6 +131,15 @@ const fn set_capture(path: &'static str, is_enabled: bool) -> Route {
 }
 
 impl Route {
+    /// Whether applications read or write rows through this route, as opposed to taking a backup.
+    pub(crate) const fn serves_rows(&self) -> bool {
+        use Endpoint::{Boot, Changes, Hrana, Load, Mount, Statements};
+        matches!(
+            self.endpoint,
+            Boot | Changes | Hrana(_) | Load | Mount | Statements(_)
+        )
+    }
+
     const fn json(self) -> Self {
         Self {
             is_json: true,

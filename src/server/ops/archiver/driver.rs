@@ -23,10 +23,12 @@ use wallaby_archive::{Mark, Store};
 use super::audit::{Audit, Due};
 use super::context::{ArchiveOptions, Context};
 use super::lag::Lag;
+use super::old_volume;
 use super::policy::Policy;
 use super::writer::{self, Writer};
 use wallaby_replica::Database;
 use wallaby_runtime::health::checks::Check;
+use wallaby_runtime::start::Archive;
 use wallaby_runtime::tasks::blocking::blocking;
 
 /// Archives a replica's commits while it leads. Dropping it ends its tasks without a last upload.
@@ -65,6 +67,7 @@ impl Archiver {
         });
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&driver).upload());
+        tasks.spawn(Arc::clone(&driver).compare_after_start());
         tasks.spawn(Arc::clone(&driver).measure_lag());
         tasks.spawn(Arc::clone(&driver).audit_when_due());
         Self {
@@ -255,6 +258,47 @@ impl Driver {
             } else {
                 self.wait_by_role(READY_POLL, FOLLOWER_POLL).await;
             }
+        }
+    }
+
+    /// Tells the decision about the start what the archive holds, until that cannot hold writes.
+    async fn compare_after_start(self: Arc<Self>) {
+        let database = &self.context.database;
+        let start = database.group().start();
+        while !matches!(start.facts().archive, Archive::Empty | Archive::Used(_)) {
+            database.wait_elected().await;
+            let own = database.archiving().applied_state().ok();
+            let Some(own) = own.filter(|_| self.context.is_active()) else {
+                sleep(DRAIN_PAUSE_MIN).await;
+                continue;
+            };
+            if start.observe_commit(own.time) {
+                return;
+            }
+            let context = Arc::clone(&self.context);
+            let compare = move || old_volume::compare(&context, &own);
+            let found = self.context.policy.limits.small.run(compare).await;
+            start.observe(|facts| facts.archive = found.clone());
+            match found {
+                Archive::Ahead(newer) => self.hold(newer.selection.is_some()).await,
+                Archive::Unreadable(_) => sleep(RETRY_DELAY).await,
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits before the next comparison. Only a leader holds writes.
+    async fn hold(&self, has_timeline: bool) {
+        // An operator rejects the newer commits by selecting this leader's timeline.
+        self.load().await;
+        self.context.distrust();
+        self.writer.lock().await.probe_next();
+        if !self.step().await || has_timeline {
+            sleep(UPLOAD_INTERVAL).await;
+        }
+        if !self.context.is_active() {
+            let start = self.context.database.group().start();
+            start.observe(|facts| facts.archive = Archive::Unread);
         }
     }
 

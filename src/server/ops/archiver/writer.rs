@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use wallaby_archive::{Mark, TagKind, Timeline, TimelineId, TimelineTree, store_remedy};
+use wallaby_archive::{
+    Branch, Mark, Reason, TagKind, Timeline, TimelineId, TimelineTree, store_remedy,
+};
 
 use super::attach::{Previous, attach};
 use super::attachment::Attachment;
@@ -478,6 +480,9 @@ fn timeline_problem(context: &Context, tree: &TimelineTree, own: &Timeline) -> O
     let cause = match &*tips {
         [] => return None,
         [only] if only.id() == id || is_same(only) => return None,
+        [only] if own.parent().is_some_and(|it| it.timeline == only.id()) => {
+            format!("a restore would return later commits ({only})")
+        }
         [only] => format!("a restore would return another cluster's data ({only})"),
         _ => {
             let tips: Vec<String> = tips.iter().map(ToString::to_string).collect();
@@ -489,25 +494,38 @@ fn timeline_problem(context: &Context, tree: &TimelineTree, own: &Timeline) -> O
     };
     let database = context.database_flag();
     let select = format!("--timeline {id}{}", database.as_deref().unwrap_or_default());
-    let recovery = own
-        .record
-        .as_ref()
-        .filter(|record| record.reason == wallaby_archive::Reason::Recovery);
-    if let Some(wallaby_archive::Branch { timeline, index }) =
-        recovery.and_then(|record| record.parent)
+    let record = own.record.as_ref();
+    if let Some((reason, Branch { timeline, index })) =
+        record.and_then(|record| Some((record.reason, record.parent?)))
+        && matches!(reason, Reason::Recovery | Reason::Divergence)
         && tips.iter().any(|tip| tip.id() == timeline)
     {
         let database = database.as_deref().unwrap_or(" --database default");
+        let (lacks, copy) = match reason {
+            Reason::Recovery => ("The surviving nodes lack", "the old cluster still runs"),
+            _ => (
+                "Its volumes are old, or a copy of it has written: it lacks",
+                "a copy still runs",
+            ),
+        };
+        let back = if context.database.group().start().is_behind() {
+            "To continue from those commits, run `wallaby recover`. Only to".to_owned()
+        } else {
+            format!(
+                "To get those commits back in place of this cluster's later ones, run `wallaby \
+                 restore --timeline {timeline}{database}`; with --output FILE, it changes \
+                 nothing. Afterwards, or to"
+            )
+        };
         return Some(Problem::critical(
             format!(
-                "this cluster archives to timeline {id}, but {cause}. The surviving nodes lack \
-                 the commits of timeline {timeline} after index {index}"
+                "this cluster archives to timeline {id}, but {cause}. {lacks} the commits of \
+                 timeline {timeline} after index {index}"
             ),
             format!(
-                "If the old cluster still runs, give this one its own --archive URL. To get those \
-                 commits back in place of the writes since the recovery, run `wallaby restore \
-                 --timeline {timeline}{database}`. Afterwards, or to discard them, run `wallaby \
-                 archive select {select}`."
+                "If {copy}, give each its own --archive URL. {back} discard them, run `wallaby \
+                 archive select {select}`. A copy that has used this archive can issue this \
+                 cluster's tokens until you run `wallaby token rotate`."
             ),
         ));
     }

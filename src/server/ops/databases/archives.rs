@@ -11,7 +11,7 @@ use wallaby_archive::{
     TimelineId, TimelineTree, Window, log, timestamp, windows_json,
 };
 use wallaby_host::{ArchivedCopy, Commit, DatabaseId, DatabaseName, Download, Downloaded};
-use wallaby_wal::{ClusterId, CommitTime, Settings};
+use wallaby_wal::{ClusterId, CommitTime, DeltaHeader, Settings};
 
 use crate::archiver::ArchiveOptions;
 use wallaby_replica::AppliedState;
@@ -128,6 +128,7 @@ impl Archives {
             catalog: state.settings.catalog.map(|it| GroupId(it.group.0)),
             end,
             time: state.time,
+            process: process_of(&timeline.store, end.index())?,
             found,
             successors: groups.filter(is_successor).collect(),
         }))
@@ -343,6 +344,20 @@ fn writer(timeline: &Timeline) -> Option<GroupId> {
 
 fn last_commit(state: &State) -> Option<Commit> {
     Some(Commit::new(state.cluster, state.data()?, state.hash))
+}
+
+/// The process that has made the commit at `index`, with which a replica can tell that it has it.
+fn process_of(store: &Store, index: u64) -> Result<Option<u32>, Error> {
+    for segment in log::segments(store, index, index)? {
+        let entries = match log::read(store, segment.name) {
+            Err(error) if error.is_defect() => continue,
+            batch => batch?.entries,
+        };
+        if let Some((_, delta)) = entries.iter().find(|(at, _)| at.index == index) {
+            return Ok(DeltaHeader::peek(delta).map(|header| header.process()));
+        }
+    }
+    Ok(None)
 }
 
 /// Looks in the history of `newest` for a commit with the hash of `sought`, at its index or soon

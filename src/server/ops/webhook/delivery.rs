@@ -60,6 +60,7 @@ pub(super) async fn deliver(shared: &WebhookState, index: u64) -> Infallible {
         unreported_loss: None,
         too_large: None,
     };
+    delivery.announce_new_cluster().await;
     loop {
         let Err(error) = delivery.follow().await;
         // Send what is complete, since the log may not have it any more.
@@ -75,6 +76,27 @@ pub(super) async fn deliver(shared: &WebhookState, index: u64) -> Infallible {
 }
 
 impl Delivery<'_> {
+    /// Sends a reset if the receiver knows the indexes of a cluster that this one has replaced.
+    async fn announce_new_cluster(&mut self) {
+        let database = &self.shared.database;
+        let applied = database.archiving().applied_state();
+        if !applied.is_ok_and(|it| {
+            let known = it.settings.webhook_cluster;
+            known.is_some_and(|known| known != it.cluster.fingerprint())
+        }) {
+            return;
+        }
+        self.unreported_loss = Some((self.read_index, "recovery"));
+        while self.unreported_loss.is_some() {
+            self.start_with_loss();
+            self.flush().await;
+        }
+        // The next leader would otherwise send the reset again.
+        while database.reset_webhook().await.is_err() {
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Delivers the changes after `read_index` until reading them fails.
     async fn follow(&mut self) -> Result<Infallible, ReadError> {
         let start = FeedStart::After(FeedPosition::after_index(self.read_index));

@@ -21,6 +21,10 @@ pub enum Disaster {
     /// The second and the third node continue from old copies of their volumes, and then the first
     /// node returns. The operator keeps the history of this node.
     OldCopies(usize),
+    /// Like [`Self::LostMajority`], but the lost nodes return with their data after the recovery.
+    LostNodesReturn,
+    /// All nodes continue from old copies of their volumes. This needs an archive.
+    AllVolumesOld,
 }
 
 /// The plans of the databases that a recovery has changed, by name.
@@ -34,7 +38,9 @@ impl Drill {
         note(&format!("disaster {disaster:?}"));
         match disaster {
             Disaster::OldCopies(kept) => self.start_from_old_copies(kept),
-            _ => self.lose_quorum(disaster),
+            Disaster::AllVolumesOld => self.revert_all_volumes(),
+            Disaster::LostNodesReturn => self.bring_lost_nodes_back(),
+            Disaster::LostMajority | Disaster::LostLogs => self.lose_quorum(disaster),
         }
         self.end_faults();
         self.wait_healthy();
@@ -81,6 +87,35 @@ impl Drill {
             let lost = planned.max(safe_until)..struck_at;
             self.ledger.forget(database, &lost, index);
         }
+    }
+
+    /// The ledger would miss any write that the two returning nodes have acknowledged.
+    fn bring_lost_nodes_back(&mut self) {
+        let volumes = self.site.copy_volumes(&[1, 2]);
+        self.lose_quorum(Disaster::LostMajority);
+        self.site.put_back(&[1, 2], &volumes);
+        self.work(2 * WORK);
+        for node in 1..3 {
+            let status = process::run(&["status", "--host", self.site.cluster().address(node)]);
+            let status = String::from_utf8_lossy(&status.stdout);
+            assert!(status.contains("a recovery has replaced"), "{status}");
+        }
+        self.site.destroy(&[1, 2]);
+    }
+
+    /// The archive has every write, so the ledger may forget none.
+    fn revert_all_volumes(&mut self) {
+        self.work(WORK);
+        let volumes = self.site.copy_volumes(&[0, 1, 2]);
+        self.work(WORK);
+        self.set_load(Load::Idle);
+        sleep(LOSS_MAX);
+        self.site.destroy(&[0, 1, 2]);
+        self.site.put_back(&[0, 1, 2], &volumes);
+        self.writers.set(Load::Spread);
+        self.work(2 * WORK);
+        self.writers.set(Load::Idle);
+        self.recover_as_printed(0);
     }
 
     fn start_from_old_copies(&mut self, kept: usize) {

@@ -117,13 +117,7 @@ fn restore_with_one_copy(name: &str) {
     );
     drop((disks, cluster));
 
-    let flags = [
-        "-archive",
-        &url,
-        "-auto-restore",
-        &url,
-        "-auto-restore-replaces",
-    ];
+    let flags = ["-archive", &url, "-auto-restore", &url];
     let (mut cluster, _disks) = start(&flags).unwrap();
     if name != "default" {
         // The files of the interrupted attempt must not keep their space.

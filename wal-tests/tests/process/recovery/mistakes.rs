@@ -16,7 +16,7 @@ use wal_tests::third_party::copy;
 
 use super::databases::{create_archived, expect_rows, insert, wait_catalog};
 use super::fixture::{self, Archive, assert_contains, kill_all, printed, start, wipe_all};
-use super::init::{assert_waiting, init, start_nodes};
+use super::init::{assert_waiting, init, start_nodes, waiting};
 use crate::disk_full::Disk;
 use crate::health::{restart_with, set_flag};
 
@@ -158,41 +158,6 @@ fn single_node_without_its_log_keeps_the_commits_in_its_wal() {
 }
 
 #[test]
-fn deprecated_flag_still_keeps_a_cluster_from_starting_empty() {
-    let archive = Archive::new();
-    let mut cluster = archive.start(3, &[]);
-    archive.extend(&mut cluster, 1);
-    wipe_all(&mut cluster);
-    fs::create_dir(archive.path("away")).unwrap();
-    archive.toggle("archive");
-    for node in 0..3 {
-        cluster
-            .arguments(node)
-            .insert(0, "-cluster-exists".to_owned());
-        cluster.start_node(node);
-    }
-    cluster.wait_log(0, "--cluster-exists is deprecated");
-    fixture::wait_problem(&mut cluster, "auto_restore", "the archive is empty");
-    archive.toggle("archive");
-    expect_rows(&mut cluster, "default", &[1]);
-
-    for node in 0..3 {
-        set_flag(&mut cluster, node, "-auto-restore", None);
-        set_flag(&mut cluster, node, "-archive", Some("off"));
-    }
-    cluster.kill(2);
-    fs::remove_dir_all(cluster.data_dir(2)).unwrap();
-    cluster.start_node(2);
-    cluster.assert_identical();
-    wipe_all(&mut cluster);
-    let single = ProcessCluster::prepare(1, &Formation::Join, &["-cluster-exists"]);
-    for mut cluster in [cluster, single] {
-        start_nodes(&mut cluster);
-        assert_waiting(&mut cluster);
-    }
-}
-
-#[test]
 fn outdated_source_of_a_restore_does_not_replace_the_archive() {
     let (former, archive) = (Archive::new(), Archive::new());
     let mut cluster = former.start(1, &[]);
@@ -205,7 +170,7 @@ fn outdated_source_of_a_restore_does_not_replace_the_archive() {
         wipe_all(&mut cluster);
         set_flag(&mut cluster, 0, "-auto-restore", Some(source));
         cluster.start_node(0);
-        cluster.wait_problem(0, "auto_restore", &[&archive.url, "URL in --auto-restore"]);
+        assert_waiting(&mut cluster);
     }
     restart_with(&mut cluster, 0, "-auto-restore", Some(&archive.url));
     assert_eq!(fixture::rows(&mut cluster), [1, 2]);
@@ -239,13 +204,12 @@ fn tokens_follow_a_rotation_and_a_replacement_but_no_copy() {
             0o600
         );
     }
-    for (flag, expected) in [
-        ("-auto-restore-name=a", 401),
-        ("-auto-restore-replaces", 200),
-    ] {
-        let flags = ["-auto-restore", &archive.url, flag, OPEN_USERS];
-        let mut copy = ProcessCluster::start(1, &Formation::Join, &flags);
-        copy.wait_log(0, "its replacement is `wallaby init --");
+    for (purpose, expected) in [("-copy", 401), ("-recover", 200)] {
+        let mut copy = waiting(1, &[OPEN_USERS]);
+        // A recovery is refused beside the original.
+        cluster.stop(0);
+        init(&copy, &[purpose, &archive.url, "-yes"]).unwrap();
+        start(&mut cluster);
         expect_rows(&mut copy, "acme", &[1]);
         assert_eq!(
             [&old, &new].map(|it| status_with(&mut copy, it)),

@@ -5,6 +5,7 @@ use wal_tests::cluster::{Formation, ProcessCluster};
 use super::fixture::{
     Archive, assert_contains, insert, rows, start, wait_healthy, wait_problem, wipe_all,
 };
+use super::init::{init, waiting};
 
 const PRODUCTION: &str = "-cluster-name=production";
 const STAGING: &str = "-cluster-name=staging";
@@ -46,13 +47,8 @@ fn other_names_neither_restore_nor_archive() {
 fn copy_needs_the_name_of_the_original() {
     let (archive, own) = (Archive::new(), Archive::new());
     archive.extend(&mut archive.start(1, &[PRODUCTION]), 1);
-    let source = [
-        "-auto-restore",
-        &archive.url,
-        "-auto-restore-name=production",
-    ];
-    let flags = [&source[..], &["-archive", &own.url, STAGING]].concat();
-    let mut staging = ProcessCluster::start(1, &Formation::Join, &flags);
+    let mut staging = waiting(1, &["-archive", &own.url, STAGING]);
+    init(&staging, &["-copy", &archive.url]).unwrap();
     own.extend(&mut staging, 2);
 
     let restore = ["restore", "-yes", "-host", staging.address(0)];

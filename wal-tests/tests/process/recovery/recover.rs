@@ -12,6 +12,7 @@ use wal_tests::databases::{
 };
 use wal_tests::process::{binary, run};
 use wal_tests::seed::{Random, seed};
+use wal_tests::third_party::copy;
 
 use super::databases::{expect_rows, expect_rows_at, insert};
 use super::fixture::{self, Archive, assert_contains, printed};
@@ -156,13 +157,10 @@ fn lost_majority_must_be_named_and_the_plan_confirmed() {
     cluster.wait("the status to miss the lost nodes", |_| {
         let status = run(&["status", "-host", &hosts]).stdout;
         let status = String::from_utf8(status).unwrap();
-        let is_missed = status.contains("only 1 of the 3 nodes");
+        let is_missed = status.contains("node2") && status.contains("Redundant: no");
         is_missed.then_some(()).ok_or(status)
     });
 
-    // A single old node that returns is rejected.
-    cluster.start_node(1);
-    assert!(!cluster.wait_end(1).success());
     replace(&mut cluster, &[1, 2]);
     BOTH.into_iter()
         .for_each(|it| expect_rows(&mut cluster, it, &[1, 2]));
@@ -225,8 +223,8 @@ fn archive_that_continues_the_survivor_is_the_source() {
 
     // An old node without a quorum is no second cluster, and is not told to become one.
     cluster.start_node(2);
-    assert!(!cluster.wait_end(2).success());
-    assert_contains(&cluster.log_text(2), "a recovery has replaced");
+    cluster.wait_log(2, "a recovery has replaced");
+    cluster.kill(2);
     assert!(!cluster.log_text(2).contains("without --join"));
     replace(&mut cluster, &[2]);
     archive.run(&["verify"]).unwrap();
@@ -377,8 +375,11 @@ fn interrupted_recovery_can_be_repeated() {
 /// The founder dies when it has formed the new cluster, and returns after a second recovery.
 #[test]
 fn survivor_can_replace_the_founder() {
-    let mut cluster = ProcessCluster::start(5, &Formation::Init, &[]);
-    fixture::insert(&mut cluster, 1);
+    let archive = Archive::new();
+    let mut cluster = ProcessCluster::start(5, &Formation::Init, &["-archive", &archive.url]);
+    archive.extend(&mut cluster, 1);
+    // From here on, the archive is older than the survivors.
+    copy(&archive.path("archive"), &archive.path("away"));
     make_leader(&mut cluster, 0);
     let acknowledged = try_insert(&cluster, 0, 2).expect_success().raft_index;
     (2..5).for_each(|node| cluster.kill(node));
@@ -394,6 +395,7 @@ fn survivor_can_replace_the_founder() {
     cluster.kill(1);
     cluster.wait_log(0, "recovering the cluster with");
     cluster.kill(0);
+    archive.toggle("archive");
     cluster.start_node(1);
     cluster.wait("the remedy", |it| {
         let status = printed(&run(&["status", "-host", it.address(1)])).unwrap_err();
@@ -403,10 +405,9 @@ fn survivor_can_replace_the_founder() {
             .ok_or(status)
     });
     let lost = "-lost=node1,node3,node4,node5";
-    assert_eq!(
-        planned_copies(&mut cluster, 1, lost)[0]["index"].as_u64(),
-        last
-    );
+    let copies = planned_copies(&mut cluster, 1, lost);
+    assert_eq!(copies[0]["index"].as_u64(), last);
+    assert_eq!(copies[1]["fate"], "contained", "{copies}");
     printed(&run(&[
         "recover",
         "-yes",

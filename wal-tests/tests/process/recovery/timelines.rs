@@ -81,7 +81,8 @@ fn stale_clone_gets_own_timeline_and_reports_conflict() {
     let (mut production, mut staging) = production_and_clone(&archive);
     archive.extend(&mut production, 2);
     start(&mut staging);
-    wait_problem(&mut staging, "archive_timeline", "another cluster's data");
+    wait_problem(&mut staging, "start", "writes are held");
+    // A commit after the clone's start shows that the original is running.
     archive.extend(&mut production, 3);
 
     insert(&mut staging, 100);
