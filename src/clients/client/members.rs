@@ -153,9 +153,6 @@ fn print_join_instructions(members: &[Member], shared_flags: &Value, backup_flag
     let addresses: Vec<_> = addresses.filter(|address| !address.is_empty()).collect();
     let words = |flags: &Value| Vec::from_iter(flags.as_array().into_iter().flatten().map(text));
     let mut notes = vec!["It needs its own copy of each file that these flags name."];
-    if !shared_flags.is_array() {
-        notes.push("Add the security flags of the other nodes, which version 0.5.0 does not list.");
-    }
     let (shared_flags, backup_flags) = (words(shared_flags), words(backup_flags));
     let mut arguments = vec![quote_list(&addresses)];
     arguments.extend(shared_flags.iter().map(|flag| quote_flag(flag)));

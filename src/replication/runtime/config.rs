@@ -118,6 +118,9 @@ pub struct DatabaseConfig {
     pub bootstrap_expect: u64,
     /// Whether a node without data starts no cluster, but waits for one or for `wallaby init`.
     pub awaits_init: bool,
+    /// Whether the node has just set its data aside for a recovery that replaces its cluster. That
+    /// cluster may still have a leader, which must not admit it again.
+    pub awaits_successor: bool,
     /// Checks and saves the source that `wallaby init` names.
     pub initializer: Option<Arc<dyn bootstrap::Initializer>>,
     /// The members for a manual cluster recovery, if the operator requested one.
@@ -240,6 +243,7 @@ impl DatabaseConfig {
             discovery: None,
             bootstrap_expect: 0,
             awaits_init: false,
+            awaits_successor: false,
             initializer: None,
             recovery: None,
             page_size: PageSize::DEFAULT,

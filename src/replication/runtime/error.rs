@@ -33,12 +33,6 @@ pub enum Error {
     /// The log could not be opened or has failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// This file or directory is intact, but has a format that is no longer read.
-    #[error(
-        "{0} was written by a release before 0.5.0, and nothing was changed; start a new cluster \
-         with empty data directories, and restore a backup with `wallaby import FILE`"
-    )]
-    Obsolete(PathBuf),
     /// Raft stopped.
     #[error("Raft: {0}")]
     Raft(String),

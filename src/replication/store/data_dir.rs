@@ -17,9 +17,8 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use crate::data_dir::identity::Identity;
-use crate::settings;
 use wallaby_pages::StartLock;
-use wallaby_runtime::config::{DatabaseConfig, MembershipPolicy, NodeConfig, check};
+use wallaby_runtime::config::{DatabaseConfig, NodeConfig, check};
 use wallaby_runtime::error::Error;
 use wallaby_wal::ClusterId;
 
@@ -30,7 +29,6 @@ use wallaby_wal::ClusterId;
 /// - `Configuration` if the options are inconsistent, or if the directory belongs to another node
 ///   or program.
 /// - `Corrupt` if the identity file is corrupt.
-/// - `Obsolete` if the directory is from a release before 0.5.0.
 /// - `Io` if the directory cannot be created, read or written.
 pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), Error> {
     check(options)?;
@@ -38,7 +36,6 @@ pub fn take_data_dir(node: &NodeConfig, options: &DatabaseConfig) -> Result<(), 
     let action = format!("create the data directory {}", dir.display());
     fs::create_dir_all(dir).map_err(Error::io(action))?;
     expect_unused(dir)?;
-    expect_supported(options)?;
     // A directory with files may be shared with another program, and the node's own are private,
     // unless they were copied back without their modes.
     let own = fs::metadata(dir.join(identity::FILE));
@@ -150,19 +147,6 @@ fn expect_unused(dir: &Path) -> Result<(), Error> {
                 identity = identity::FILE,
             )));
         }
-    }
-    Ok(())
-}
-
-/// Rejects the default database of a release before 0.5.0. Since that release, the first commit of
-/// a cluster sets the cluster version.
-fn expect_supported(options: &DatabaseConfig) -> Result<(), Error> {
-    let dir = &options.data_dir;
-    if options.membership == MembershipPolicy::SelfManaged
-        && identity::has_initial_version(dir)
-        && settings::lacks_cluster_version(dir)
-    {
-        return Err(Error::Obsolete(dir.clone()));
     }
     Ok(())
 }

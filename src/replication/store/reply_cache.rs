@@ -33,7 +33,6 @@ mod ttl_cache;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,8 +69,6 @@ pub struct ReplyCache {
     generated: TtlCache,
     decisions: TtlCache,
     horizon_file: PathBuf,
-    /// Whether the latest replies for generated keys came with the entry [`DECISIONS`].
-    leader_evicts: AtomicBool,
 }
 
 impl ReplyCache {
@@ -88,7 +85,6 @@ impl ReplyCache {
             generated: TtlCache::open(&dir, "drawn", GENERATED_KEY_TTL)?,
             decisions: TtlCache::open(&dir, "decisions", GENERATED_KEY_TTL)?,
             horizon_file: dir.join("horizon"),
-            leader_evicts: AtomicBool::new(false),
         })
     }
 
@@ -145,17 +141,8 @@ impl ReplyCache {
 
     /// Whether forwarded writes should go without a generated key, to leave capacity for the
     /// commits of transactions. If the leader fails, such a write has an unknown outcome.
-    ///
-    /// A leader of 0.5.0 counts more bytes for a reply, so it can be full when this cache is at
-    /// three quarters. The threshold leaves a margin below that.
     pub fn is_crowded(&self) -> bool {
         self.generated.unexpired_bytes() > self.generated.limit() / 5 * 3
-    }
-
-    /// Whether the leader may run out of capacity for decisions. Only release 0.5.0 can: it keeps
-    /// them with the generated keys, and so does this cache while it follows such a leader.
-    pub fn may_reject_decisions(&self) -> bool {
-        !self.leader_evicts.load(Ordering::Relaxed) && self.is_crowded()
     }
 
     /// Looks up a key. The result is authoritative only on the leader, and only if no pending
@@ -292,10 +279,6 @@ impl ReplyCache {
         let (generated, named): (Vec<_>, Vec<_>) = (replies.by_ref())
             .take_while(|cached| cached.key != DECISIONS)
             .partition(|cached| cached.key.is_generated());
-        let has_separator = MetadataReader(metadata).any(|cached| cached.key == DECISIONS);
-        if has_separator || !generated.is_empty() {
-            self.leader_evicts.store(has_separator, Ordering::Relaxed);
-        }
         self.named.insert(index, &named);
         self.generated.insert(index, &generated);
         self.decisions.insert(index, &replies.collect::<Vec<_>>());

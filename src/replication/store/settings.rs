@@ -444,11 +444,6 @@ fn encode(settings: &Settings, vector: &VersionVector) -> Vec<u8> {
     bytes
 }
 
-/// Whether the file in `dir` is intact, and shows commits but no cluster version.
-pub(crate) fn lacks_cluster_version(dir: &Path) -> bool {
-    load(dir).is_some_and(|(it, _)| it.last_commit.0 > 0 && it.cluster_version.is_none())
-}
-
 fn read(path: &Path) -> Result<Option<(Settings, VersionVector)>, Error> {
     let bytes = match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

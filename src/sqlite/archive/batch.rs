@@ -144,7 +144,7 @@ impl Batch {
     /// # Errors
     ///
     /// Returns [`Error::Corrupt`] if the object is truncated, fails its checksum or has an
-    /// unknown version, and [`Error::Obsolete`] if its version is no longer read.
+    /// unknown version.
     pub fn decode(key: &str, bytes: &[u8]) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::corrupt(key, &what);
         let (head, body) = bytes
@@ -153,16 +153,13 @@ impl Batch {
             .ok_or_else(|| corrupt("invalid or truncated header"))?;
         let mut fields = &head[8..];
         let version = fields.get_u32_le();
-        if !(1..=VERSION).contains(&version) {
+        if version != VERSION {
             let what = format!("unsupported format version {version}");
             return Err(corrupt(&what));
         }
         let sum = u32::from_le_bytes(head[100..].try_into().expect("four bytes"));
         if checksum(&head[..100], body) != sum {
             return Err(corrupt("checksum mismatch"));
-        }
-        if version < VERSION {
-            return Err(Error::Obsolete(key.to_owned()));
         }
         let (settings, frame) = body
             .split_at_checked(fields.get_u32_le() as usize)

@@ -71,12 +71,6 @@ pub enum Error {
     /// The object with this key does not exist.
     #[error("{0} is missing")]
     Missing(String),
-    /// The object with this key has a format that is no longer read. That is not a defect.
-    #[error(
-        "{0} was written by a release before 0.5.0; restore a backup instead, and give the cluster \
-         a new --archive URL"
-    )]
-    Obsolete(String),
     /// The archive or backup belongs to a cluster with another name.
     #[error(
         "the data belongs to the cluster named {recorded}, not to {}",

@@ -221,7 +221,7 @@ pub struct Description {
     pub ids: Vec<u128>,
     /// The ID of the only application that can get the lease, if there is one.
     pub application: Option<u64>,
-    /// Always true. Only a mount of 0.5.0 reads this field and the following ones.
+    /// Always true. A mount of 0.6.0 decodes this field and the following ones.
     pub is_finalized: bool,
     /// Whether no mount has ever run a command on the database.
     pub is_unclaimed: bool,

@@ -57,9 +57,6 @@ impl Directory {
     /// on a running node the log continues from the record.
     pub(super) fn open(path: &Path) -> Result<Self, InspectError> {
         let identity = read(&path.join(IDENTITY), Identity::decode)?;
-        if let Some(Err(error @ wallaby_runtime::error::Error::Obsolete(_))) = identity {
-            return Err(InspectError::Obsolete(error));
-        }
         let record_path = path.join(CheckpointRecord::FILE_NAME);
         let record = read(&record_path, CheckpointRecord::decode)?;
         let installing = Installing::find(&path.join(INSTALLING))?;

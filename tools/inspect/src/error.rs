@@ -56,8 +56,6 @@ pub(crate) enum InspectError {
     },
     #[error("cannot create or write a temporary file: {0}")]
     TempFile(#[source] io::Error),
-    #[error(transparent)]
-    Obsolete(wallaby_runtime::error::Error),
     #[error("{} is not a regular file", .0.display())]
     NotAFile(PathBuf),
     #[error("{} no longer exists", .0.display())]

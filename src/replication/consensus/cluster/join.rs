@@ -388,6 +388,11 @@ impl Joiner {
         peer: &Peer,
         request: &JoinRequest,
     ) -> Result<JoinReply, CallError> {
+        if self.options.awaits_successor {
+            // A successor reveals itself by rejecting the handshake.
+            peer.connect().await?;
+            return Ok(JoinReply::NotLeader(None));
+        }
         let must_check = self.lacks_auth && !request.is_returning;
         if must_check && call(peer, &HasUsersRequest, JOIN_TIMEOUT).await? {
             return Ok(JoinReply::Unauthorized(LACKS_AUTH.to_owned()));

@@ -119,7 +119,7 @@ pub(crate) enum SettingsRequest {
     FinalizeUpgrade,
     /// Adopt the cluster version that the leader has just committed. Every member serves this.
     AdoptClusterVersion,
-    /// Adopt the identity of a loaded archive. Needs cluster version 0.5.
+    /// Adopt the identity of a loaded archive.
     Identity(ArchivedIdentity),
 }
 

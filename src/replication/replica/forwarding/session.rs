@@ -35,7 +35,7 @@ pub(crate) enum SessionOperation {
     Abort(TransactionId),
     /// Roll back the transaction that holds the write lock, unless it is being committed.
     Preempt,
-    /// Run steps in a transaction that no node holds. Needs cluster version 0.5.
+    /// Run steps in a transaction that no node holds.
     Replay(Box<ReplayRequest>),
 }
 

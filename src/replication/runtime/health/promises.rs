@@ -35,9 +35,8 @@ impl Promise {
 /// Whether a node could get its databases back onto an empty volume of the same size.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub enum Capacity {
-    /// It could, by a restore or by rejoining. A node of 0.5.0 sends the alias while it joins.
+    /// It could, by a restore or by rejoining.
     #[default]
-    #[serde(alias = "NeedsFinalizing")]
     Sufficient,
     /// The volume lacks this many bytes.
     Lacks(u64),

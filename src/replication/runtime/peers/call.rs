@@ -71,7 +71,7 @@ pub enum Kind {
     Samples,
     /// Asks how long the peer's latest sync took.
     SyncTime,
-    /// Only release 0.5.0 sends this kind. It takes a rejection for an unknown copy.
+    /// Unused. It keeps the numbers of the following kinds.
     Remains,
     /// Asks whether the peer runs with `--auth`.
     HasUsers,

@@ -39,7 +39,7 @@ pub enum TransactionState {
     /// No transaction is open, and none can begin. The session has lost a temporary object, so a
     /// statement could change the permanent object of that name instead.
     Unusable,
-    /// A transaction is open, but no node holds anything for it. Needs cluster version 0.5.
+    /// A transaction is open, but no node holds anything for it.
     Unlocked(Box<UnlockedTransaction>),
 }
 

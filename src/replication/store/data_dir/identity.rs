@@ -143,7 +143,7 @@ impl Identity {
     ///
     /// # Errors
     ///
-    /// `Corrupt` if the bytes are invalid, and `Obsolete` or `Configuration` if the format version
+    /// `Corrupt` if the bytes are invalid, and `Configuration` if the format version
     /// is older or newer.
     pub fn decode(bytes: &[u8], file: &Path) -> Result<Self, Error> {
         let corrupt = |what: &str| Error::Corrupt {
@@ -162,7 +162,9 @@ impl Identity {
             let body = [&MAGIC[..], &known.to_le_bytes(), &body[12..]].concat();
             crc32fast::hash(&body).to_le_bytes() == crc
         };
-        if !(1..=VERSION).contains(&version) && !(INITIAL_VERSION..=VERSION).any(is_intact_as) {
+        if !(INITIAL_VERSION..=VERSION).contains(&version)
+            && !(INITIAL_VERSION..=VERSION).any(is_intact_as)
+        {
             return Err(Error::Configuration(format!(
                 "{} has unsupported format version {version} (expected {VERSION}); use the \
                  Wallaby release that wrote it",
@@ -173,9 +175,8 @@ impl Identity {
             return Err(corrupt("checksum mismatch"));
         }
         let cluster_version = match version {
-            INITIAL_VERSION | UNFINALIZED_VERSION => ClusterVersion::OLDEST,
             VERSION => ClusterVersion::CURRENT,
-            _ => return Err(Error::Obsolete(file.to_owned())),
+            _ => ClusterVersion::OLDEST,
         };
         let name_bytes = fields.get_u32_le();
         let name = &body[HEAD_BYTES..];
@@ -199,12 +200,6 @@ impl Identity {
             cluster_version,
         })
     }
-}
-
-/// Whether the file in `dir` has the version of a node that has adopted no cluster version.
-pub(crate) fn has_initial_version(dir: &Path) -> bool {
-    let start = [&MAGIC[..], &INITIAL_VERSION.to_le_bytes()].concat();
-    fs::read(dir.join(FILE)).is_ok_and(|bytes| bytes.starts_with(&start))
 }
 
 /// The cluster id in the files and deltas of a database other than the default one. It is the

@@ -471,20 +471,6 @@ mod tests {
         ));
     }
 
-    #[test]
-    fn only_a_leader_of_0_5_0_can_lack_capacity_for_decisions() {
-        let dir = tempfile::tempdir().unwrap();
-        let reply_cache = ReplyCache::open(dir.path()).unwrap();
-        reply_cache.share(&[(); 3].map(|()| Pool::new(0)));
-        let key = IdempotencyKey { id: 99, content: 0 };
-        let current = reply_cache.batch_metadata([(Some(key), false, &reply(1))]);
-        let without_separator = MetadataReader(&current).next().unwrap().bytes;
-        for metadata in [without_separator, &current, without_separator] {
-            reply_cache.insert(1, metadata);
-            assert_eq!(reply_cache.may_reject_decisions(), metadata != current);
-        }
-    }
-
     /// Caches a reply, and flips a bit in its journal.
     fn with_corrupt_journal(dir: &Path) -> (ReplyCache, PathBuf) {
         let reply_cache = ReplyCache::open(dir).unwrap();

@@ -152,7 +152,7 @@ pub(crate) struct Prepare(pub(crate) GroupKey);
 /// Asks the leader of the default database to bootstrap the catalog if there is none.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct FoundCatalog {
-    /// Always false. Release 0.5.0 requires the field.
+    /// Always false. Release 0.6.0 requires the field.
     pub(crate) is_recovery: bool,
 }
 

@@ -298,7 +298,12 @@ impl Refounder {
 /// completed when the database opens, through `config`.
 pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
     let dir = config.database.data_dir.clone();
-    let Some(mut order) = Order::load(&dir)?.recovery else {
+    let Order {
+        recovery,
+        recovered,
+        ..
+    } = Order::load(&dir)?;
+    let Some(mut order) = recovery else {
         return cancel(&dir);
     };
     if let Some(index) = order.last_index.take() {
@@ -320,6 +325,7 @@ pub(crate) async fn resume(config: &mut HostConfig) -> Result<(), Error> {
         rebuild::set_aside(node, &mut options, order.aside, peers)?;
     }
     let Some((name, others)) = order.founder else {
+        config.database.awaits_successor = recovered.is_some();
         return cancel(&dir);
     };
     if has_download {

@@ -29,8 +29,6 @@ pub(super) const STORED_TEXTS_MAX: usize = 128;
 pub(super) const STORED_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 2;
-/// The same format, under the number that release 0.5.0 gives a stream with `query_only`.
-const QUERY_ONLY_VERSION: u8 = 3;
 const TAG_BYTES: usize = 32;
 
 /// The state of a stream between two requests. The default is a new stream.
@@ -142,7 +140,7 @@ impl Stream {
     #[must_use]
     pub fn decode(mut payload: &[u8]) -> Option<Self> {
         let rest = &mut payload;
-        if !matches!(rest.try_get_u8(), Ok(VERSION | QUERY_ONLY_VERSION)) {
+        if rest.try_get_u8() != Ok(VERSION) {
             return None;
         }
         let mut stream = Self {

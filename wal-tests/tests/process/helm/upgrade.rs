@@ -233,32 +233,6 @@ fn only_the_first_installation_generates_a_password() {
 }
 
 #[test]
-#[ignore = "third party: cargo test-all --ci"]
-fn former_values_change_nothing_but_the_notes() {
-    let Some(setup) = setup() else { return };
-    let with = |exists: Value, restores: Value| {
-        let mut values = json!({
-            "auth": {"open": true},
-            "nodeTLS": {"secretName": "peer"},
-            "archive": {"url": "s3://b"},
-        });
-        if !exists.is_null() {
-            (values["clusterExists"], values["archive"]["autoRestore"]) = (exists, restores);
-        }
-        let has_warning = notes(&setup, &values).contains("have no effect");
-        (helm(&setup, &["template"], &values).unwrap(), has_warning)
-    };
-    let (manifests, has_warning) = with(Value::Null, Value::Null);
-    assert!(!has_warning);
-    for exists in [false, true] {
-        assert_eq!(
-            with(exists.into(), (!exists).into()),
-            (manifests.clone(), true)
-        );
-    }
-}
-
-#[test]
 #[ignore = "run before a release, with WAL_OLD_BINARY and WAL_OLD_CHART; see wal-tests/README.md"]
 fn previous_release_upgrades_with_its_values_by_hand() {
     let variables = ["WAL_OLD_BINARY", "WAL_OLD_CHART"];
@@ -267,8 +241,7 @@ fn previous_release_upgrades_with_its_values_by_hand() {
     let hash = wallaby_http::auth::password::hash("secret").unwrap();
     let values = json!({
         "auth": {"users": [{"username": "app", "password": hash, "perms": ["query", "execute"]}]},
-        "archive": {"claimName": "backups", "autoRestore": true},
-        "clusterExists": false,
+        "archive": {"claimName": "backups"},
     });
     let mut objects = parse(&helm_on(&chart, &setup, &["template", "wallaby"], &values).unwrap());
     let (mut pods, app) = (Pods::create(objects.clone()).unwrap(), ["-u", "app:secret"]);

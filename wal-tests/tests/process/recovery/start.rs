@@ -281,23 +281,32 @@ fn webhook_gets_a_reset_when_its_indexes_start_again() {
     let flags = ["-archive", &archive.url, &webhook];
     let mut cluster = ProcessCluster::start(1, &Formation::Init, &flags);
     archive.extend(&mut cluster, 1);
-    cluster.wait("the first row", |_| receiver.has_reached(1));
+    let received = || {
+        let requests = receiver.requests().into_iter();
+        let messages = requests.flat_map(|(_, it)| it["payload"].as_array().unwrap().clone());
+        let summary = messages.map(|it| json!([it["reset"], it["events"][0]["new_row_id"]]));
+        let mut summary = Vec::from_iter(summary);
+        summary.dedup();
+        summary
+    };
+    let wait_row = |cluster: &mut ProcessCluster, row: i64| {
+        cluster.wait("the row", |_| {
+            let has_row = received().contains(&json!([null, row]));
+            has_row.then_some(()).ok_or_else(String::new)
+        });
+    };
+    wait_row(&mut cluster, 1);
     wipe_all(&mut cluster);
     start_nodes(&mut cluster);
     init(&cluster, &["-recover", "-yes"]).unwrap();
     for row in 2..=3 {
         fixture::insert(&mut cluster, row);
-        cluster.wait("the row", |_| receiver.has_reached(row.cast_unsigned()));
+        wait_row(&mut cluster, row);
         cluster.stop(0);
         fixture::start(&mut cluster);
     }
-    let requests = receiver.requests().into_iter();
-    let messages = requests.flat_map(|(_, body)| body["payload"].as_array().unwrap().clone());
-    let mut seen =
-        Vec::from_iter(messages.map(|it| json!([it["reset"], it["events"][0]["new_row_id"]])));
-    seen.dedup();
     assert_eq!(
-        json!(seen),
+        json!(received()),
         json!([[null, 1], ["recovery", null], [null, 2], [null, 3]])
     );
 }

@@ -193,24 +193,17 @@ fn finalizing_needs_every_member() {
 }
 
 #[test]
-fn directory_from_before_0_5_0_is_rejected_unchanged() {
-    for identity_version in [1, 2] {
+fn directory_of_an_unknown_version_is_rejected_unchanged() {
+    for version in [1, 9] {
         let example = unpack("0.5.0");
         let original = example.path().join("killed");
-        rewrite(&original.join("identity"), |bytes| {
-            bytes[8] = identity_version;
-        });
-        rewrite(&original.join("settings"), |bytes| {
-            let mut settings = wallaby_wal::Settings::decode(&bytes[4..]).unwrap();
-            settings.cluster_version = None;
-            bytes.splice(4.., settings.encode());
-        });
+        rewrite(&original.join("identity"), |bytes| bytes[8] = version);
         // With a peer to copy from, corruption would start a rebuild.
         let mut cluster = ProcessCluster::prepare(1, &Formation::Join, &["-join", "127.0.0.1:1"]);
         copy(&original, cluster.data_dir(0));
         cluster.start_node(0);
         assert!(!cluster.wait_end(0).success());
-        assert_contains(&cluster.log_text(0), "restore a backup");
+        assert_contains(&cluster.log_text(0), "unsupported format version");
         assert_same_files(&original, cluster.data_dir(0));
     }
 }

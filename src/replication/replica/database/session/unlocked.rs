@@ -50,18 +50,12 @@ impl Runner {
         };
         let is_left_open = self.stop == Stop::NeedsTransaction;
         if requested == Locking::Concurrent || self.client.session_options().is_concurrent {
-            let replica = slot.replica().ok();
-            let cache = replica.as_ref().map(|replica| &replica.store.reply_cache);
-            let reason = if is_left_open {
-                "left_open"
-            } else if cache.is_some_and(|cache| cache.may_reject_decisions()) {
-                "upgrade"
-            } else {
+            if !is_left_open {
                 return Locking::Concurrent;
-            };
+            }
             let statistics = &slot.resources.statistics;
-            statistics.record_fallback(&begin.statement.sql, reason);
-            if let Some(replica) = replica {
+            statistics.record_fallback(&begin.statement.sql, "left_open");
+            if let Ok(replica) = slot.replica() {
                 let counters = &replica.env.counters;
                 counters.count(NodeCounter::TransactionsConcurrent);
                 counters.count(NodeCounter::TransactionFallbacks);

@@ -81,8 +81,11 @@ impl Large {
         fs::remove_file(file)?;
         site.add_flag(&format!("-archive={archive}"));
         site.measure("Start an archive", Site::restart)?;
-        site.add_flag(&format!("-auto-restore={archive}"));
-        site.measure("Restore from the archive", |site| site.replace(&[0, 1, 2]))
+        site.measure("`init --recover`", |site| {
+            site.replace(&[0, 1, 2])?;
+            (0..NODES).for_each(|node| site.cluster.wait_log(node, "init --recover"));
+            site.command(&["init", "-recover", "-yes", "-wait-seconds=7200"])
+        })
     }
 }
 

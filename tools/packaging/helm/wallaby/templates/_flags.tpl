@@ -42,9 +42,6 @@
 - --auth=off
 {{- else }}
 - --auth=/etc/wallaby/auth/users.json
-{{- /* Only a leader of 0.5.0 demands this. A new pod that it rejected would stall the upgrade. */}}
-- --join-as=wallaby-node
-- --join-as-password-file=/etc/wallaby/auth/join-password
 {{- end }}
 {{- end -}}
 

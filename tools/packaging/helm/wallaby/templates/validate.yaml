@@ -1,9 +1,5 @@
 {{/* Rejects combinations of values, with better messages than values.schema.json can give. */}}
 
-{{- if eq (toString .Values.image.tag) "0.5.0" }}
-{{- fail "release 0.5.0 rejects the flags of this chart; remove image.tag, or keep the old chart" }}
-{{- end }}
-
 {{- with .Values.nodeTLS }}
 {{- if and .secretName .clusterKeySecretName }}
 {{- fail "nodeTLS.secretName and nodeTLS.clusterKeySecretName are alternatives; set only one" }}
