@@ -42,7 +42,7 @@ impl Stores {
         maintenance: MaintenanceOptions,
         host: &mut HostConfig,
     ) -> Result<Self, wallaby_archive::Error> {
-        // An upgrade must not stop the nodes, which an earlier release has let start with such a URL.
+        // An upgrade must not stop nodes that an earlier release has let start with such a URL.
         let has_data = data_dir.join(StartLock::FILE_NAME).exists();
         let ignored = match config.check_parameters() {
             Err(error) if !has_data => return Err(error),

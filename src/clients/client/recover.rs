@@ -316,10 +316,11 @@ const CATALOG: &str = "_catalog";
 const LOSS: &str = "If a lost node or log had later commits, they cannot be recovered.";
 const PLAN: &str = "The databases will be recovered as shown.";
 const WARNING: &str = "The lost nodes must never run again with their data.";
-const RESUMPTION: &str = "This cluster will accept writes again, without those that its successor \
-    has accepted. Stop the successor's nodes first.";
-const SILENT: &str = "Start a node of the successor with an empty data directory, after a backup. \
-    Repeat this command if another one stays stopped.";
+const RESUMPTION: &str = "This cluster will accept writes again, without those that the recovered \
+    cluster has accepted.";
+const SILENT: &str = "If such a node was in the recovered cluster, start it with an empty data \
+    directory. If it stays stopped after its start, repeat this command. Then run `wallaby \
+    status`.";
 const INTACT: &str = "Every database has a quorum, and none has diverged. Nothing was changed.";
 const DONE: &str = "The databases are recovered. If nodes were lost, start new ones with empty \
     data directories. Then run `wallaby status --wait`.";

@@ -17,8 +17,9 @@ pub use decision::{
 };
 pub use reason::Reason;
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use tokio::sync::watch;
 
@@ -29,7 +30,7 @@ use wallaby_wal::CommitTime;
 /// Owns the facts about one database on this node. It outlives the sleep of a named database.
 pub struct Start {
     /// When the process started.
-    pub time: CommitTime,
+    pub(crate) began: Instant,
     facts: watch::Sender<Facts>,
     /// These repeat the decision for the path of every request.
     is_resumed: AtomicBool,
@@ -38,19 +39,26 @@ pub struct Start {
 
 impl Default for Start {
     fn default() -> Self {
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        Self::at(CommitTime(now.as_micros().try_into().unwrap_or(u64::MAX)))
+        Self::at(Instant::now())
     }
 }
 
 impl Start {
-    pub(crate) fn at(time: CommitTime) -> Self {
+    pub(crate) fn at(began: Instant) -> Self {
         Self {
-            time,
+            began,
             facts: watch::Sender::default(),
             is_resumed: AtomicBool::new(false),
             is_refused: AtomicBool::new(false),
         }
+    }
+
+    /// The time since the start, by the clock as it is set now. A time far beyond it is from before
+    /// the start too, on a machine whose clock has gone back with its volume.
+    pub fn lifetime(&self) -> RangeInclusive<CommitTime> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let time = |time: Duration| CommitTime(time.as_micros().try_into().unwrap_or(u64::MAX));
+        time(now.saturating_sub(self.began.elapsed()))..=time(now + CLOCK_SKEW_MAX)
     }
 
     /// Records facts, and returns the decision that follows. Logs a new reason not to serve.
@@ -132,7 +140,7 @@ impl Start {
 
     /// Records the time of the last commit. Returns whether that was after the start.
     pub fn observe_commit(&self, last_commit: CommitTime) -> bool {
-        let has_committed = last_commit >= self.time;
+        let has_committed = self.lifetime().contains(&last_commit);
         if has_committed {
             self.observe(|facts| facts.directory = Directory::Written);
         }
@@ -141,3 +149,5 @@ impl Start {
 }
 
 const STORE_WAIT: Duration = Duration::from_secs(2);
+/// Clocks that NTP synchronizes differ by much less.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);

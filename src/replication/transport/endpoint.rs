@@ -262,7 +262,11 @@ impl Endpoint {
     /// Stops or resumes all requests and streams in both directions, except those of
     /// [`GroupId::HOSTS`]. Handshakes continue.
     pub fn set_suspended(&self, is_suspended: bool) {
-        (self.inner.is_suspended).store(is_suspended, Ordering::Release);
+        if !self.inner.is_suspended.send_replace(is_suspended) && is_suspended {
+            // A leader's streams of entries stay open for as long as it has writes.
+            self.inner
+                .close_links(b"the node has stopped serving", |_| true);
+        }
     }
 
     /// The last attempt of a voter to reach another node at this address.
@@ -341,7 +345,7 @@ pub(super) struct EndpointState {
     pub(super) resolver: Resolver,
     pub(super) role: Mutex<DialerRole>,
     pub(super) predecessors: Mutex<BTreeSet<u64>>,
-    is_suspended: AtomicBool,
+    is_suspended: tokio::sync::watch::Sender<bool>,
     pub(super) misdirected: Mutex<Option<MisdirectedDial>>,
     has_strays: Arc<AtomicBool>,
     client_config: RwLock<quinn::ClientConfig>,
@@ -388,7 +392,12 @@ pub(super) struct CountedRequest<'a>(&'a AtomicUsize, usize);
 
 impl EndpointState {
     pub(super) fn suspends(&self, group: GroupId) -> bool {
-        group != GroupId::HOSTS && self.is_suspended.load(Ordering::Acquire)
+        group != GroupId::HOSTS && *self.is_suspended.borrow()
+    }
+
+    /// Waits until the node is suspended. Hosts open no streams.
+    pub(super) async fn wait_suspended(&self) {
+        drop(self.is_suspended.subscribe().wait_for(|is| *is).await);
     }
 
     /// The protocol versions that this node offers now.
@@ -443,7 +452,7 @@ impl EndpointState {
             resolver: sockets.resolver(),
             role: Mutex::default(),
             predecessors: Mutex::default(),
-            is_suspended: AtomicBool::new(false),
+            is_suspended: tokio::sync::watch::Sender::new(false),
             misdirected: Mutex::default(),
             has_strays,
             client_config: RwLock::new(client_config),

@@ -344,6 +344,7 @@ impl Exchange {
         tokio::select! {
             () = handler.stream(peer, header.kind, first, reader, writer) => {}
             () = abandoned => {}
+            () = self.endpoint.wait_suspended() => {}
         }
     }
 

@@ -2,7 +2,7 @@
 //! `--auto-restore` and for `wallaby init`.
 
 use std::io::{self, Read};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
 use wallaby_archive::{
@@ -107,11 +107,13 @@ struct Task {
 
 impl Task {
     fn run(self, stop_signal: &StopSignal) {
-        let mut pause = POLL_INTERVAL;
-        while stop_signal.wait(pause) {
+        let mut next_attempt = Instant::now();
+        // Polling goes on between the attempts, because an operator's load also ends the wait.
+        while stop_signal.wait(POLL_INTERVAL) {
+            let is_due = Instant::now() >= next_attempt;
             let result = match self.is_untouched() {
                 Ok(false) => Ok(()),
-                Ok(true) if self.database.is_leader() => self.attempt(),
+                Ok(true) if is_due && self.database.is_leader() => self.attempt(),
                 Ok(true) | Err(_) => continue,
             };
             let Err(error) = result else {
@@ -134,7 +136,7 @@ impl Task {
             self.database
                 .monitor()
                 .report(Check::AutoRestore, Some(problem));
-            pause = RETRY_DELAY;
+            next_attempt = Instant::now() + RETRY_DELAY;
         }
     }
 

@@ -179,8 +179,8 @@ const STORE_REMEDIES: [(&str, &str); 8] = [
     ),
     (
         "AccessDenied, 403 Forbidden",
-        "Check the credentials, and grant them the permissions that `wallaby help archive` lists for \
-         this provider.",
+        "Check the credentials, and grant them the permissions that `wallaby help archive` lists \
+         for this provider.",
     ),
     (
         "NotImplemented, 501 Not Implemented",

@@ -340,14 +340,22 @@ fn rolled_back_cluster_preserves_old_timeline() {
     let kept = write(cluster.client(), &address, HISTORY[1]);
     assert!(cluster.stop(0).success());
     copy(&old, &data);
+    // A node that sees the newer commits at its start holds its writes.
+    let archived = cluster.arguments(0).clone();
+    let unarchived = archived
+        .iter()
+        .filter(|it| *it != "-archive" && **it != url);
+    let another = "INSERT INTO t(v) VALUES ('another history')";
+    *cluster.arguments(0) = unarchived.cloned().collect();
+    cluster.start_node(0);
+    cluster.wait_ready(0);
+    write(cluster.client(), &address, another);
+    assert!(cluster.stop(0).success());
+    *cluster.arguments(0) = archived;
     cluster.start_node(0);
     cluster.wait_ready(0);
     for _ in 0..5 {
-        write(
-            cluster.client(),
-            &address,
-            "INSERT INTO t(v) VALUES ('another history')",
-        );
+        write(cluster.client(), &address, another);
     }
     wait_reported(&mut cluster, "timelines diverge");
     assert!(

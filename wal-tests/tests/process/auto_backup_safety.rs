@@ -351,6 +351,7 @@ fn copy_with_another_name_leaves_the_backup_intact() {
     let (backup, host) = (dir.join("db"), staging.address(0));
     let restore = ["restore", "-yes", "-host", host, backup.to_str().unwrap()];
     assert!(wal_tests::process::run(&restore).status.success());
+    staging.wait_ready(0);
     back_up(staging, dir, "cluster-", 2);
     wait_health(staging, "another --cluster-name");
     assert_eq!(values(dir, "db"), [1]);

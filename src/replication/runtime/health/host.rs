@@ -46,7 +46,7 @@ impl HostHealth {
         if group == GroupId::DEFAULT {
             return Arc::clone(&self.start);
         }
-        let create = || Arc::new(Start::at(self.start.time));
+        let create = || Arc::new(Start::at(self.start.began));
         Arc::clone(self.named_starts.lock().entry(group).or_insert_with(create))
     }
 

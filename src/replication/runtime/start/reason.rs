@@ -51,7 +51,7 @@ impl Reason {
             ),
             Self::Behind(newer) => format!(
                 "writes are held, because the database ends at index {}, but its archive continues \
-                 to index {} ({}), as when all volumes are old copies",
+                 to index {} ({}), as when all volumes are old, or a clone has written to it",
                 newer.own_index, newer.index, newer.time
             ),
             Self::Superseded(Successor { cluster, addr }) => format!(
@@ -85,10 +85,10 @@ impl Reason {
             }
             Self::Behind(newer) => return behind_remedy(newer),
             Self::Superseded(_) => {
-                "To join that cluster, save any later writes with `wallaby backup FILE`, move \
-                 everything but `databases` out of the data directory, and start the node with the \
-                 same flags. If the recovery was a mistake, stop that cluster, and run `wallaby \
-                 recover --resume`."
+                "To join that cluster, save any later writes with `wallaby backup` of each \
+                 database, move everything but `databases` out of the data directory, and start \
+                 the node with the same flags. If the recovery was a mistake, stop that cluster, \
+                 and run `wallaby recover --resume`."
             }
         };
         remedy.to_owned()
@@ -121,11 +121,14 @@ impl fmt::Display for Reason {
 
 fn behind_remedy(newer: &NewerCommits) -> String {
     let discard = newer.selection.as_ref().map(|flags| {
-        format!(" Only to discard those commits, run `wallaby archive select {flags}`.")
+        format!(
+            " If those commits are a clone's, or to discard them, run `wallaby archive select \
+             {flags}`."
+        )
     });
     format!(
-        "To continue from the archive, run `wallaby recover`. If this cluster is a copy, give it \
-         its own --archive URL.{}",
+        "If the volumes are old, run `wallaby recover` to continue from the archive. If this \
+         cluster is a copy, restart it with its own --archive URL.{}",
         discard.unwrap_or_default()
     )
 }

@@ -144,7 +144,7 @@ fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<T>, Error> {
     // As `Corrupt`, this would have the node set an intact database aside.
     serde_json::from_slice(&bytes).map_err(|error| {
         Error::Configuration(format!(
-            "{} is invalid ({error}); move the data directory aside, and let the node join again",
+            "{} is invalid ({error}); unless a restore or a recovery was in progress, remove it",
             file.display()
         ))
     })
@@ -163,7 +163,8 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("wallaby-order-{}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         let recovery = r#"{"last_index":7,"aside":9,"others":[["b","b:2"]],"founder":["a",
-            [{"name":"b","raft_id":3,"raft_addr":"b:2","log_index":null,"is_read_replica":false}]]}"#;
+            [{"name":"b","raft_id":3,"raft_addr":"b:2","log_index":null,
+            "is_read_replica":false}]]}"#;
         fs::write(dir.join(RESTORE_MARKER), "").unwrap();
         fs::write(dir.join(RECOVERY_MARKER), recovery).unwrap();
         text_file::save(&dir, SUCCESSOR_MARKER, format!("{:x}\n", u128::MAX)).unwrap();

@@ -30,7 +30,7 @@ use crate::recovery::adoption::Adopter;
 use crate::recovery::comparison::{ARCHIVE_TIMEOUT, Choice, Copies, Obstacle};
 use crate::recovery::in_progress;
 use crate::recovery::refounding::Refounder;
-use crate::recovery::roll_call::RollCall;
+use crate::recovery::roll_call::{RollCall, ask};
 use crate::recovery::survivors::Survivors;
 use wallaby_api::recover::{Confirmed, DatabasePlan, Plan, RecoverRequest};
 use wallaby_replica::Database;
@@ -129,6 +129,13 @@ impl Recoverer {
             return Err(DatabaseError::Invalid(NOT_STOPPED.to_owned()));
         };
         let members = self.default.group().members();
+        if ask(&self.nodes, &successor.addr).await.is_err() {
+            return Err(DatabaseError::Invalid(format!(
+                "the recovered cluster still runs at {}, and both would accept writes; stop all \
+                 its nodes, and repeat the command",
+                successor.addr
+            )));
+        }
         let addrs = members.iter().map(|it| (&it.name, &it.raft_addr));
         let (roster, request) = (&self.nodes.roster_at(addrs), &Resume(successor));
         let calls = members.iter().map(|member| async move {

@@ -395,8 +395,9 @@ impl<'a> Judge<'a> {
                 "Wait for the change of the members to finish.".to_owned()
             } else {
                 format!(
-                    "Start the nodes that were reaped or have left with --join, or add others. To \
-                     keep the smaller cluster, run: {commands}"
+                    "Start the nodes that were reaped or have left with --join, or add others. A \
+                     node that a recovery left behind needs an empty data directory. To keep the \
+                     smaller cluster, run: {commands}"
                 )
             };
             Problem::warning(

@@ -234,7 +234,10 @@ impl Refounder {
         });
         emptied.await.map_err(DatabaseError::unavailable)?;
         let file = staged.join(wallaby_pages::StartLock::FILE_NAME);
-        let state = operations.download_default(file).await?;
+        let mut state = operations.download_default(file).await?;
+        // The archive does not keep the version.
+        let own = self.default.archiving().applied_state()?.settings;
+        state.settings.cluster_version = own.cluster_version;
         if (state.data.index, state.data.term) != (end.index(), end.term()) {
             return Err(DatabaseError::Invalid(ARCHIVE_CHANGED.to_owned()));
         }

@@ -40,6 +40,27 @@ impl Root {
         findings.any(|finding| finding.check == Check::ArchiveTimeline)
     }
 
+    /// Whether the default database's timelines show a clone of this cluster. That has the same
+    /// groups for named databases, so their newer commits may be its own. Blocks.
+    pub(super) fn shows_clone(&self) -> Result<bool, wallaby_archive::Error> {
+        let applied = self.default.get().map(|it| it.archiving().applied_state());
+        let Some(own) = applied.and_then(Result::ok) else {
+            return Ok(false);
+        };
+        let tree = wallaby_archive::TimelineTree::load(&self.store)?;
+        let [tip] = tree.tips()[..] else {
+            return Ok(!tree.tips().is_empty());
+        };
+        let ends = tree
+            .lineage(tip)
+            .into_iter()
+            .filter_map(|it| it.0.head?.state);
+        let found = ends.enumerate().find(|(_, end)| end.cluster == own.cluster);
+        // If the own history goes on in the archive, the volumes are older than a real recovery.
+        let own_index = own.data.map_or(0, |commit| commit.index);
+        Ok(found.is_some_and(|(depth, end)| depth > 0 && end.data_index() <= own_index))
+    }
+
     /// Fails if the key is wrong, or if an operator has selected another cluster, whose sleeping
     /// databases would not notice what this one writes or deletes. Blocks.
     pub(super) fn check_authority(

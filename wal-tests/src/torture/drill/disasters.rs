@@ -1,4 +1,4 @@
-//! The disasters after which the drill's operator runs the `wallaby recover` that the status prints.
+//! The disasters after which the drill runs the `wallaby recover` that the status prints.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;

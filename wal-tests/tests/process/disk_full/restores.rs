@@ -17,15 +17,20 @@ const ROWS: u64 = 8 << 10;
 const VOLUME_BYTES: u64 = 104 * MIB;
 const SMALL_TABLE: &str = "CREATE TABLE small AS SELECT 7 AS v";
 
-fn start(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
+fn prepare(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
     let limits = [
         "-log-segment=1MiB",
         "-max-transaction-bytes=4194304",
         "-raft-election-timeout=2500ms",
     ];
-    let mut cluster = ProcessCluster::prepare(3, &Formation::Expect, &[&limits, flags].concat());
+    let cluster = ProcessCluster::prepare(3, &Formation::Expect, &[&limits, flags].concat());
     let disks = (0..3).map(|node| Disk::mount(cluster.data_dir(node), VOLUME_BYTES));
     let disks = disks.collect::<Option<_>>()?;
+    Some((cluster, disks))
+}
+
+fn start(flags: &[&str]) -> Option<(ProcessCluster, Vec<Disk>)> {
+    let (mut cluster, disks) = prepare(flags)?;
     cluster.start_all(&Formation::Expect);
     Some((cluster, disks))
 }
@@ -117,9 +122,12 @@ fn restore_with_one_copy(name: &str) {
     );
     drop((disks, cluster));
 
-    let flags = ["-archive", &url, "-auto-restore", &url];
-    let (mut cluster, _disks) = start(&flags).unwrap();
+    let (mut cluster, _disks) = prepare(&["-archive", &url, "-auto-restore", &url]).unwrap();
+    (0..3).for_each(|node| cluster.start_node(node));
     if name != "default" {
+        // At other addresses, the nodes cannot tell a recovery of named databases from a copy.
+        let host = cluster.address(0).to_owned();
+        let init = std::thread::spawn(move || run(&["init", "-recover", "-yes", "-host", &host]));
         // The files of the interrupted attempt must not keep their space.
         let fullest = cluster.wait("the first steps", |cluster| {
             let mut nodes = [0, 1, 2].map(|node| (free_mib(cluster, node), node));
@@ -130,6 +138,8 @@ fn restore_with_one_copy(name: &str) {
         });
         cluster.kill(fullest);
         cluster.start_node(fullest);
+        let output = init.join().unwrap();
+        assert!(output.status.success(), "{output:?}");
     }
     wait_complete(&mut cluster, name, &file);
     crate::health::wait_problems(&mut cluster, &[]);

@@ -258,7 +258,13 @@ fn run_stray_clone(archive: &Archive, copies_volume: bool) -> ([ProcessCluster; 
     wait_catalog(archive, &mut clone, &[], "strayer");
     clone.stop(0);
     start(&mut cluster);
-    let select = remedy(&mut cluster, "If this cluster has the right data");
+    // Nothing tells the commits on a copied volume from those that an old volume lacks.
+    let cause = if copies_volume {
+        "Only to discard them"
+    } else {
+        "If this cluster has the right data"
+    };
+    let select = remedy(&mut cluster, cause);
     cluster.wait_problem(0, "archive_timeline", &["wallaby token rotate"]);
     // With the URL in place of the host, the command also works while the cluster is down.
     let (select, _) = select.split_once(" --host").unwrap();

@@ -287,7 +287,11 @@ fn cluster_without_logs_continues_from_its_newest_files() {
         replicate(&mut cluster, 2, &[1, 2]);
         (1..3).for_each(|node| lose_logs(&mut cluster, node));
         (0..3).for_each(|node| cluster.start_node(node));
-        assert_contains(&remedy(&mut cluster, "lost their logs"), "wallaby recover");
+        cluster.wait("the cause", |cluster| {
+            let status = fixture::status(cluster).err().unwrap_or_default();
+            let is_named = status.contains("lost their logs") && status.contains("wallaby recover");
+            is_named.then_some(()).ok_or(status)
+        });
         assert_contains(&follow_status(&mut cluster, "recover"), "without its log");
         BOTH.into_iter()
             .for_each(|it| expect_rows(&mut cluster, it, &[1, 2]));

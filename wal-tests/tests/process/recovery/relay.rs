@@ -139,8 +139,9 @@ fn both_restore_commands_take_all_options() {
     assert_contains(&error, r#"database "default" has no table orders"#);
     let table = format!("database restore default -tables t {at}");
     let unconfirmed = run(&Vec::from_iter(table.split(' ').chain(["-host", &host])));
-    assert_contains(&printed(&unconfirmed).unwrap_err(), "add --yes");
-    assert_eq!(unconfirmed.stdout, b"", "nothing is downloaded first");
+    let error = printed(&unconfirmed).unwrap_err();
+    assert_contains(&error, "add --yes");
+    assert_contains(&error, "TO REMOVE");
     assert_eq!(rows(&mut cluster), [1, 2]);
     wallaby(&format!("{host}/d/acme"), &format!("{table} -yes")).unwrap();
     assert_eq!(rows(&mut cluster), [1]);

@@ -125,7 +125,11 @@ fn mistaken_recovery_stops_a_running_cluster_until_it_is_resumed() {
         &on(&cluster, 1, &["recover", "-resume"]).unwrap_err(),
         "--yes",
     );
-    let output = on(&cluster, 1, &["recover", "-resume", "-yes"]).unwrap();
+    let resume = ["recover", "-resume", "-yes"];
+    assert_contains(&on(&cluster, 1, &resume).unwrap_err(), "still runs");
+    cluster.kill(0);
+    let output = on(&cluster, 1, &resume).unwrap();
+    cluster.start_node(0);
     assert_contains(&output, "No response: node node1.");
     cluster.kill(2);
     cluster.start_node(2);
@@ -145,18 +149,22 @@ fn mistaken_recovery_stops_a_running_cluster_until_it_is_resumed() {
 #[test]
 fn clone_that_was_recovered_with_peers_json_stops_nothing() {
     let archive = Archive::new();
-    let mut production = archive.start(3, &[]);
+    let mut production = archive.start(1, &[]);
     archive.extend(&mut production, 1);
-    production.wait_converged();
+    create_archived(&archive, &mut production, "acme", 1);
     kill_all(&mut production);
     let mut clone = archive.clone_of(&production, &[]);
     fixture::write_peers_file(&clone);
     clone.start_node(0);
-    fixture::insert(&mut clone, 100);
-    archive.wait_rows(&mut clone, &[], &[1, 100]);
+    for name in BOTH {
+        insert(&mut clone, name, 100);
+        archive.wait_rows(&mut clone, &["-database", name], &[1, 100]);
+    }
     fixture::start(&mut production);
-    fixture::insert(&mut production, 2);
-    assert_eq!(fixture::rows(&mut production), [1, 2]);
+    for name in BOTH {
+        insert(&mut production, name, 2);
+        expect_rows(&mut production, name, &[1, 2]);
+    }
 }
 
 /// Replaces all volumes with copies from before the rows 2 of `written`, and the database `late`.
@@ -222,11 +230,38 @@ fn old_catalog_and_sleeper_are_held_beside_a_current_default_database() {
 }
 
 #[test]
+fn volume_from_before_a_recovery_is_held_too() {
+    let archive = Archive::new();
+    let mut cluster = revert_volumes(&archive, 1, &BOTH);
+    for row in [3, 4] {
+        fixture::start(&mut cluster);
+        for name in BOTH {
+            assert_rejects(&mut cluster, 0, name, "writes are held");
+        }
+        recover(&cluster, &["-yes"]).unwrap();
+        for name in BOTH {
+            insert(&mut cluster, name, row);
+            archive.wait_rows(&mut cluster, &["-database", name], &Vec::from_iter(1..=row));
+        }
+        let status = command(&cluster, &["status", "-wait-seconds=60"]);
+        assert!(!status.contains("finalize"), "{status}");
+        wipe_all(&mut cluster);
+        copy(&archive.path("volume0"), cluster.data_dir(0));
+    }
+}
+
+#[test]
 fn operator_can_reject_the_newer_commits() {
     let archive = Archive::new();
     let mut cluster = revert_volumes(&archive, 1, &BOTH);
     fixture::start(&mut cluster);
     cluster.wait_problem(0, "start", &["wallaby archive select --timeline 2"]);
+    // An outage does not end the hold.
+    archive.toggle_outage();
+    cluster.wait_problem(0, "archive", &["fails"]);
+    std::thread::sleep(Duration::from_secs(1));
+    assert_rejects(&mut cluster, 0, "default", "writes are held");
+    archive.toggle_outage();
     command(&cluster, &["archive", "select", "-timeline=2"]);
     for name in BOTH {
         insert(&mut cluster, name, 3);

@@ -9,7 +9,7 @@ fn successor(cluster: u128) -> Successor {
     Successor { cluster, addr }
 }
 
-fn vary<T: Clone>(all: Vec<Facts>, values: &[T], set: fn(&mut Facts, T)) -> Vec<Facts> {
+fn vary<T: Clone>(all: &[Facts], values: &[T], set: fn(&mut Facts, T)) -> Vec<Facts> {
     let with = |facts: &Facts, value: &T| {
         let mut facts = facts.clone();
         set(&mut facts, value.clone());
@@ -49,12 +49,12 @@ fn all_facts() -> Vec<Facts> {
         is_purpose_clear: bits & 4 != 0,
     });
     let sources = Vec::from_iter(sources.map(Some).chain([None]));
-    let all = vary(vec![Facts::default()], &flags, |it, to| it.flags = to);
-    let all = vary(all, &directories, |it, to| it.directory = to);
-    let all = vary(all, &orders, |it, to| it.order = to);
-    let all = vary(all, &peers, |it, to| it.peers = to);
-    let all = vary(all, &archives, |it, to| it.archive = to);
-    vary(all, &sources, |it, to| it.source = to)
+    let all = vary(&[Facts::default()], &flags, |it, to| it.flags = to);
+    let all = vary(&all, &directories, |it, to| it.directory = to);
+    let all = vary(&all, &orders, |it, to| it.order = to);
+    let all = vary(&all, &peers, |it, to| it.peers = to);
+    let all = vary(&all, &archives, |it, to| it.archive = to);
+    vary(&all, &sources, |it, to| it.source = to)
 }
 
 /// The first rule that `decision` breaks.
@@ -69,9 +69,10 @@ fn violation(facts: &Facts, decision: &Decision) -> Option<&'static str> {
     let is_near_data = has_data || facts.peers != Peers::Nothing || !archive_is_safe;
     let is_guess = (facts.source.iter()).any(|it| it.is_written || !it.is_purpose_clear);
     let is_asked = facts.flags == Flags::Found && facts.order != Order::Init;
+    let is_resumed = |cluster| facts.order == Order::Resume(cluster);
     let is_superseded = has_data
         && (matches!(facts.order, Order::Stop(_))
-            || matches!(&facts.peers, Peers::Successor(it) if facts.order != Order::Resume(it.cluster)));
+            || matches!(&facts.peers, Peers::Successor(it) if !is_resumed(it.cluster)));
     let may_be_behind = facts.directory == Directory::Unwritten
         && matches!(facts.archive, Archive::Unread | Archive::Ahead(_));
     let remedy = decision.reason().map(Reason::remedy);

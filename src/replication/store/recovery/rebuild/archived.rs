@@ -39,8 +39,8 @@ pub fn adopt_file(dir: &Path, state: &FileState) -> Result<(), Error> {
     let lock = StartLock::acquire(dir, Duration::ZERO)?;
     let mut hashes = hashes_of(&lock, page_size)?;
     let settings = Settings {
-        // The archive does not keep the version. An operator can raise it again.
-        cluster_version: Some(ClusterVersion::OLDEST),
+        // An operator can raise it again.
+        cluster_version: (state.settings.cluster_version).or(Some(ClusterVersion::OLDEST)),
         ..state.settings
     };
     crate::settings::create(dir, &settings)?;
