@@ -10,10 +10,11 @@ use wallaby_runtime::auth::{CredentialStore as _, Credentials, Permission};
 use crate::memory::{Bound, bounded};
 use crate::{Sample, Verdict, dirs};
 
-/// A two-byte entry takes 72 bytes in a list that grows by doubling, plus a map entry.
+/// A two-byte entry takes 72 bytes in a list that grows by doubling, plus a map entry. The
+/// reader of text files has two buffers of 256 KiB.
 const BOUND: Bound = Bound {
     per_byte: 160,
-    constant: 80 << 10,
+    constant: (512 + 80) << 10,
 };
 
 /// Loads `data` as a users file and checks every permission for several callers.
