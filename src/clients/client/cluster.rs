@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use ureq::Body;
 use ureq::http::{Method, Response, StatusCode};
+use wallaby_api::databases::Database;
 use wallaby_http_client::{Client, Options};
 use wallaby_tls::ClientTls;
 
@@ -154,6 +155,15 @@ impl Cluster {
     pub(crate) fn leave_node(&self) {
         self.connection.close_all();
         self.nodes.borrow_mut().rotate_left(1);
+    }
+
+    /// The names of the named databases that are not deleted.
+    pub(crate) fn database_names(&self) -> Result<Vec<String>, ClientError> {
+        let databases: Vec<Database> = self.decode(&self.json(address::DATABASES)?["databases"])?;
+        Ok(databases
+            .into_iter()
+            .map(|database| database.name)
+            .collect())
     }
 
     /// The named database that the URL, the host name or the credentials select, and its `/nodes`.

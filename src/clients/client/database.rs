@@ -170,15 +170,6 @@ fn list(cluster: &Cluster, deleted: bool) -> Result<(String, Value), ClientError
     Ok((table(&headers, rows), json))
 }
 
-/// The names of the named databases that are not deleted.
-pub(crate) fn names(cluster: &Cluster) -> Result<Vec<String>, ClientError> {
-    let databases: Vec<Database> = cluster.decode(&cluster.json(DATABASES)?["databases"])?;
-    Ok(databases
-        .into_iter()
-        .map(|database| database.name)
-        .collect())
-}
-
 fn show(cluster: &Cluster, name: &str) -> Result<(String, Value), ClientError> {
     let mut json = cluster.json(&path(name, "?replicas")?)?["database"].take();
     let database: Database = cluster.decode(&json)?;

@@ -112,7 +112,7 @@ pub(crate) fn with_missing_database(error: ClientError, flags: &ClusterFlags) ->
     let is_ambiguous = || -> Result<bool, ClientError> {
         Ok(flags.database_name()?.is_none()
             && Cluster::new(flags)?.database_and_members()?.0.is_none()
-            && !crate::database::names(&Cluster::for_admin(flags)?)?.is_empty())
+            && !Cluster::for_admin(flags)?.database_names()?.is_empty())
     };
     // The user may lack the permission to list the databases.
     if is_ambiguous().unwrap_or(false) {

@@ -252,7 +252,7 @@ fn restore_in_place(
     let at = at.map(timestamp::text);
     let cluster = Cluster::for_admin(connection)?;
     // Without a question, nothing would reveal a forgotten --database.
-    if database.is_none() && is_confirmed && !database::names(&cluster)?.is_empty() {
+    if database.is_none() && is_confirmed && !cluster.database_names()?.is_empty() {
         return Err(UsageError::SeveralDatabases.into());
     }
     let name = database.unwrap_or("default");

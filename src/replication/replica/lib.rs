@@ -23,6 +23,7 @@
 //! | `loads` | validates and commits uploads |
 //! | `health` | evaluates the health checks |
 //! | `instance` | the `Replica` of one opening, composed of all the above |
+//! | `recovered` | records in the settings which cluster a recovery has replaced |
 //! | `slot` | opens, reopens and closes the replica, and serves its peers |
 //! | `database` | the operations of clients and operators |
 //! | `decoders` | entry points for the fuzz targets |

@@ -179,7 +179,8 @@ impl Task {
         self.backup_store.is_within(data_dir).then(|| {
             Problem::warning(
                 "the automatic backup is inside the data directory, and would be lost with it",
-                "Name a directory on other storage in the --auto-backup file, and restart the node.",
+                "Name a directory on other storage in the --auto-backup file, and restart the \
+                 node.",
             )
         })
     }

@@ -125,7 +125,12 @@ mod tests {
     fn defects_are_relayed_and_a_broken_link_is_none() {
         let dir = tempfile::tempdir().unwrap();
         let plain = Store::open(&format!("file://{}", dir.path().display())).unwrap();
-        let own = plain.clone().with_key(ArchiveKey::parse(&[b'k'; 32]));
+        let keys = tempfile::tempdir().unwrap();
+        let key = keys.path().join("key");
+        ArchiveKey::generate(&key).unwrap();
+        let own = plain
+            .clone()
+            .with_key(Some(ArchiveKey::read(&key).unwrap()));
         let [intact, corrupt, foreign, missing] = [1, 2, 3, 4].map(Name::Anchor);
         own.put(intact, b"the content").unwrap();
         own.put(corrupt, &vec![7; 200_000]).unwrap();

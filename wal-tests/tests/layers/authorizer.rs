@@ -246,6 +246,8 @@ fn pragmas_do_not_leak_into_next_request() {
         .unwrap();
     let options = WriterOptions::default();
     let mut writer = Writer::new(&connection, &options).unwrap();
+    // The first request applies the settings of the database.
+    drop(writer.run(&connection, &[request(RequestKind::Execute, "SELECT 1")]));
     let before = settings(&connection);
     assert!(before.len() > 60, "{before:?}");
     for value in ["1", "0", "on", "off", "17", "'x'"] {

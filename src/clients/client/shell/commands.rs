@@ -11,7 +11,7 @@ use super::transaction::State;
 use super::{input, schema};
 use crate::address::{percent_encode, split_database};
 use crate::error::{ClientError, ShellError};
-use crate::{backup, database, restore, status};
+use crate::{backup, restore, status};
 
 /// A dot command.
 pub(super) struct Command {
@@ -102,7 +102,7 @@ fn databases(session: &mut Session, _: &[&str]) -> Result<(), ClientError> {
     let in_url = split_database(&node).1;
     let current = current.as_deref().or(in_url).unwrap_or("default");
     let platform = session.cluster.with_database(None)?;
-    let listed = match database::names(&platform) {
+    let listed = match platform.database_names() {
         Err(ClientError::Rejected {
             status: StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN,
             ..

@@ -6,7 +6,7 @@ use super::source::{FOLDERS, Source};
 
 /// The modules of `wallaby-replica`, lowest first. Each may use only those before it. Between crates,
 /// the compiler enforces the direction of dependencies.
-const REPLICA_LAYERS: [&str; 21] = [
+const REPLICA_LAYERS: [&str; 22] = [
     "contention",
     "own_queries",
     "forwarding",
@@ -25,6 +25,7 @@ const REPLICA_LAYERS: [&str; 21] = [
     "loads",
     "health",
     "instance",
+    "recovered",
     "slot",
     "database",
     "decoders",

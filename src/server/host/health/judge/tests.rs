@@ -117,14 +117,14 @@ fn database_whose_nodes_are_silent_is_not_expected_in_the_archive() {
 #[rustfmt::skip]
 fn availability_needs_a_majority_and_a_leader() {
     assert_table(3, NAMED, &[
-        (&[Corrupt(2), Corrupt(3)], "no no no [] available:3!"),
-        (&[Asleep, Full(2, true), Full(3, true)], "no no no [] available:2 available:3"),
+        (&[Corrupt(2), Corrupt(3)], "no no unknown [] available:3!"),
+        (&[Asleep, Full(2, true), Full(3, true)], "no no unknown [] available:2 available:3"),
         (&[At(2, 9), At(3, 9)], "yes no yes [] redundant:2 redundant:3"),
-        (&[Leaderless(1)], "no no no [] available:1!"),
+        (&[Leaderless(1)], "no no unknown [] available:1!"),
     ]);
     // A failing check already explains the default database.
     assert_table(3, GroupId::DEFAULT, &[
-        (&[Critical(2, Check::Service), Critical(3, Check::Service)], "no no no []"),
+        (&[Critical(2, Check::Service), Critical(3, Check::Service)], "no no unknown []"),
         (&[Leaderless(1), Critical(1, Check::Leader)], "no yes yes [123]"),
     ]);
 }
@@ -143,7 +143,7 @@ fn checks_impair_replicas_or_break_promises() {
         (&[CriticalIn(3, Check::Service, "other")], "yes yes yes [123]"),
         (&[slow(2), slow(3)], "yes no yes []"),
         (&[Corrupt(2), slow(3), Silent(3)], "unknown no unknown [] redundant:2 redundant:3?"),
-        (&[Corrupt(2), Critical(3, Check::DiskHung), slow(3)], "no no no [] available:3!"),
+        (&[Corrupt(2), Critical(3, Check::DiskHung), slow(3)], "no no unknown [] available:3!"),
         (&[Warning(1, Check::AutoRestore)], "no yes yes [123]"),
         (&[Warning(1, Check::MountLease)], "yes no yes [123]"),
         (&[Warning(1, Check::Backup)], "yes yes no [123]"),
