@@ -79,7 +79,9 @@ fn read_fails_fast_without_quorum() {
                 let read = cluster.query(left, level, "SELECT 1", WAIT_TIMEOUT);
                 assert_eq!(read.unwrap_err(), RequestError::LeaderNotFound, "{level:?}");
                 let waited = begun.elapsed();
-                assert!(waited < Duration::from_secs(2), "{level:?}: {waited:?}");
+                // A leader that has not noticed yet asks for a confirmation, and then waits for an
+                // election. Each takes about a second.
+                assert!(waited < Duration::from_secs(3), "{level:?}: {waited:?}");
             }
             gone.iter().for_each(|&node| cluster.start_node(node));
             let _ = cluster.wait_leader();
