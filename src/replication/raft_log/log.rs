@@ -41,6 +41,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
+use openraft::EntryPayload;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::watch;
 use wallaby_wal::{ClusterId, CommitTime, Position};
@@ -276,6 +277,20 @@ impl Log {
             state.table.plan(from_index, end, bytes_max)
         };
         plan.read(&self.shared)
+    }
+
+    /// Whether an entry after `index` has a delta. Elections add entries that have none. Blocks.
+    pub fn has_delta_after(&self, index: u64) -> Result<bool, LogError> {
+        for next in index + 1..=self.last().map_or(0, |last| last.index) {
+            let has_delta = |entry: &Entry| match &entry.payload {
+                EntryPayload::Normal(payload) => !payload.is_noop(),
+                _ => false,
+            };
+            if self.read_blocking(next, next, 1)?.iter().any(has_delta) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the first index of the longest suffix of the log that fits in `bytes`. Purging below

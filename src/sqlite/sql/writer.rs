@@ -312,7 +312,7 @@ impl Writer {
     /// Whether the open transaction must be rolled back to relieve SQLite's heap.
     #[must_use]
     pub fn must_release_memory(&self) -> bool {
-        self.executor.guard.heap.must_release()
+        self.executor.guard.heap.must_roll_back()
     }
 
     /// Whether the last transaction was rolled back because a disk is full.

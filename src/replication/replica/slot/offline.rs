@@ -4,8 +4,6 @@
 
 use std::path::PathBuf;
 
-use openraft::EntryPayload;
-
 use super::prepare::PreparedDirectory;
 use wallaby_pages::StartLock;
 use wallaby_raft_log::log::Log;
@@ -36,14 +34,9 @@ impl Offline {
     ///
     /// The log cannot be read.
     pub fn close_and_check(self, index: u64) -> Result<bool, Error> {
-        let mut has_delta = self.data.is_some_and(|data| data.index > index);
-        let first = index.max(self.applied.map_or(0, |applied| applied.index)) + 1;
-        for next in first..=self.log.last().map_or(0, |last| last.index) {
-            let entries = self.log.read_blocking(next, next, 1)?;
-            has_delta |= entries.iter().any(|entry| {
-                matches!(&entry.payload, EntryPayload::Normal(payload) if !payload.is_noop())
-            });
-        }
+        let applied = self.applied.map_or(0, |applied| applied.index);
+        let has_delta = self.data.is_some_and(|data| data.index > index)
+            || self.log.has_delta_after(index.max(applied))?;
         self.log.close();
         Ok(has_delta)
     }

@@ -9,13 +9,14 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::data_dir::identity::{self, Identity, write_durably};
 use crate::recovery::check_log_end;
 use crate::{reply_cache, settings};
 use wallaby_pages::{CheckpointRecord, DiskTarget, disk_call};
-use wallaby_raft_log::log::{Log, LogIdentity};
+use wallaby_raft_log::log::{Log, LogIdentity, LogOptions, RealFiles};
 use wallaby_runtime::error::Error;
 use wallaby_transport::GroupId;
 use wallaby_wal::ClusterId;
@@ -77,13 +78,31 @@ pub enum Depth {
 ///
 /// The identity or the log is missing, unreadable or corrupt.
 pub fn log_end(dir: &Path, group: GroupId) -> Result<u64, Error> {
+    Ok(Log::verify(&dir.join("log"), log_identity(dir, group)?)?)
+}
+
+/// Whether a closed replica has a delta after `index`.
+///
+/// # Errors
+///
+/// As for [`log_end`], or the checkpoint record is corrupt.
+pub fn has_delta_after(dir: &Path, group: GroupId, index: u64) -> Result<bool, Error> {
+    let data = CheckpointRecord::load(dir)?.and_then(|record| record.data);
+    let files = RealFiles::open(&dir.join("log")).map_err(Error::io("open the log"))?;
+    let identity = log_identity(dir, group)?;
+    let log = Log::open(Arc::new(files), identity, LogOptions::default())?;
+    let is_logged = log.has_delta_after(index);
+    log.close();
+    Ok(is_logged? || data.is_some_and(|data| data.index > index))
+}
+
+fn log_identity(dir: &Path, group: GroupId) -> Result<LogIdentity, Error> {
     let path = dir.join(identity::FILE);
     let bytes = fs::read(&path).map_err(Error::io(format!("read {}", path.display())))?;
-    let identity = LogIdentity {
+    Ok(LogIdentity {
         cluster: ClusterId(group.0),
         node: Identity::decode(&bytes, &path)?.raft_id,
-    };
-    Ok(Log::verify(&dir.join("log"), identity)?)
+    })
 }
 
 /// Verifies a sleeping replica without changing it. Returns `false` if its pages were not read,

@@ -283,13 +283,12 @@ impl<'a> Judge<'a> {
         } else {
             "existing backups are not affected"
         };
+        let is_leaderless = replicas.is_leaderless() && name != DEFAULT_NAME;
+        let is_out = quorum == Verdict::Broken || is_leaderless;
         // An outage loses no backup.
-        let recoverable = match quorum {
-            Verdict::Broken => Verdict::Unknown,
-            other => other,
-        };
+        let recoverable = if is_out { Verdict::Unknown } else { quorum };
         self.lower(Promise::Recoverable, name, recoverable, || {
-            if quorum == Verdict::Broken {
+            if is_out {
                 format!("cannot be confirmed without a leader; {unaffected}")
             } else {
                 reason("")
@@ -309,8 +308,11 @@ impl<'a> Judge<'a> {
         if quorum == Verdict::Broken {
             return self.explain_lost_quorum(name, replicas);
         }
-        if replicas.is_leaderless() && name != DEFAULT_NAME {
-            self.lower_all(name, Verdict::Broken, || "it has no leader".to_owned());
+        if is_leaderless {
+            let why = || "it has no leader".to_owned();
+            self.lower(Promise::Available, name, Verdict::Broken, why);
+            self.lower(Promise::Redundant, name, Verdict::Broken, why);
+            self.lower_stops(name, Verdict::Broken, why);
             let problem = Problem::critical("The database has no leader.", NO_LEADER_REMEDY);
             self.report(Promise::Available, self.own, name, problem);
         }
@@ -453,6 +455,10 @@ impl<'a> Judge<'a> {
         for promise in Promise::ALL {
             self.lower(promise, name, verdict, &why);
         }
+        self.lower_stops(name, verdict, why);
+    }
+
+    fn lower_stops(&mut self, name: &str, verdict: Verdict, why: impl Fn() -> String) {
         for stop in self.health.stop.values_mut() {
             stop.lower(verdict, || format!("database {name}: {}", why()));
         }

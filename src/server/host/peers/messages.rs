@@ -196,7 +196,7 @@ pub(crate) struct Describe {
 #[derive(Clone, Copy, Deserialize, Serialize)]
 pub(crate) struct SetAside {
     pub(crate) key: GroupKey,
-    /// The request fails if the log has grown beyond this index.
+    /// The request fails if the log has a delta after this index.
     pub(crate) last_index: Option<u64>,
     pub(crate) aside: Aside,
 }

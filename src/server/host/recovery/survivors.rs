@@ -253,8 +253,13 @@ impl Survivors {
         self.health.forget_start(key.id);
         blocking(move || {
             let _lock = lock;
-            let end = scrub_files::log_end(&directory.replica(key.id), key.id).ok();
-            if request.last_index.is_some_and(|last| end > Some(last)) {
+            let dir = directory.replica(key.id);
+            // Closing one replica makes the others elect a leader, so only a delta is a change.
+            let has_changed = |last| {
+                scrub_files::log_end(&dir, key.id).is_ok_and(|end| end > last)
+                    && scrub_files::has_delta_after(&dir, key.id, last).unwrap_or(true)
+            };
+            if request.last_index.is_some_and(has_changed) {
                 return Err(changed);
             }
             let moved = directory.set_aside(key.id, &request.aside.to_string());

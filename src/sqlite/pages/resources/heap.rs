@@ -146,19 +146,17 @@ impl AccountId {
     fn review(self) -> Admission {
         let mut owners = OWNERS.lock();
         let mut pressure = measure(&owners);
-        while let Some((index, is_greedy)) = pressure.take_victim() {
-            let Some(owner) = &mut owners[index - 1] else {
+        while let Some(victim) = pressure.take_victim() {
+            let Some(owner) = &mut owners[victim.index - 1] else {
                 continue;
             };
             owner.asked_at = Instant::now();
-            let account = &ACCOUNTS[index];
-            if account.is_running.load(Relaxed) {
-                account.is_evicted.store(true, Relaxed);
-            } else {
-                account.must_release.store(true, Relaxed);
+            let account = &ACCOUNTS[victim.index];
+            account.ask(victim.activity);
+            if !account.is_running.load(Relaxed) {
                 owner.tenant.ask_to_release(owner.role);
             }
-            if is_greedy {
+            if victim.is_greedy {
                 owner.tenant.gave_way(Shortage::Heap);
             }
         }
@@ -174,7 +172,8 @@ fn measure(owners: &[Option<Owner>]) -> Pressure {
     };
     let others = owners.iter().zip(&ACCOUNTS[1..]).map(|(owner, account)| {
         let bytes = account.bytes.load(Relaxed);
-        let is_asked = account.must_release.load(Relaxed)
+        let is_asked = account.must_roll_back.load(Relaxed)
+            || (account.is_idle.load(Relaxed) && account.must_shrink.load(Relaxed))
             || (account.is_running.load(Relaxed) && account.is_evicted.load(Relaxed));
         let activity = match owner {
             // A connection frees its memory after its account is closed.
@@ -242,7 +241,7 @@ impl HeapAccount {
     /// Records whether the connection holds only caches, which it can release without harm.
     pub fn set_idle(&self, is_idle: bool) {
         self.set(|account| &account.is_idle, is_idle);
-        // The request concerned caches, and must not end the work that begins now.
+        // An earlier request must not end the work that begins now.
         if !is_idle {
             self.mark_released();
         }
@@ -289,10 +288,16 @@ impl HeapAccount {
         self.0.account().is_evicted.load(Relaxed)
     }
 
-    /// Whether the connection must give up its caches, and any transaction, to relieve the heap.
+    /// Whether the connection must give up its transaction to relieve the heap.
+    #[must_use]
+    pub fn must_roll_back(&self) -> bool {
+        self.0.account().must_roll_back.load(Relaxed)
+    }
+
+    /// Whether a connection without a transaction must give up its caches to relieve the heap.
     #[must_use]
     pub fn must_release(&self) -> bool {
-        self.0.account().must_release.load(Relaxed)
+        self.must_roll_back() || self.0.account().must_shrink.load(Relaxed)
     }
 
     /// Whether a connection without a transaction should give up its caches. Views that have been
@@ -305,7 +310,8 @@ impl HeapAccount {
 
     /// Clears [`Self::must_release`] and [`Self::is_evicted`].
     pub fn mark_released(&self) {
-        self.set(|account| &account.must_release, false);
+        self.set(|account| &account.must_shrink, false);
+        self.set(|account| &account.must_roll_back, false);
         self.set(|account| &account.is_evicted, false);
     }
 
@@ -451,7 +457,8 @@ struct Account {
     is_running: AtomicBool,
     is_evicted: AtomicBool,
     is_aborted: AtomicBool,
-    must_release: AtomicBool,
+    must_shrink: AtomicBool,
+    must_roll_back: AtomicBool,
 }
 
 impl Account {
@@ -464,8 +471,20 @@ impl Account {
             is_running: AtomicBool::new(false),
             is_evicted: AtomicBool::new(false),
             is_aborted: AtomicBool::new(false),
-            must_release: AtomicBool::new(false),
+            must_shrink: AtomicBool::new(false),
+            must_roll_back: AtomicBool::new(false),
         }
+    }
+
+    /// Has a connection give way that was measured with `activity`. An idle one may have begun
+    /// work since, and was chosen only for its caches.
+    fn ask(&self, activity: Activity) {
+        let request = match activity {
+            Activity::Idle => &self.must_shrink,
+            _ if self.is_running.load(Relaxed) => &self.is_evicted,
+            _ => &self.must_roll_back,
+        };
+        request.store(true, Relaxed);
     }
 }
 
@@ -488,3 +507,17 @@ const INLINE_BYTES_MAX: u64 = 128 << 10;
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const WAIT_INTERVAL: Duration = Duration::from_millis(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_for_caches_does_not_end_work_that_has_begun_meanwhile() {
+        let heap = HeapAccount::open();
+        heap.charge(|| heap.0.account().ask(Activity::Idle));
+        assert!(heap.must_release() && !heap.is_evicted() && !heap.must_roll_back());
+        heap.0.account().ask(Activity::InUse);
+        assert!(heap.must_roll_back());
+    }
+}

@@ -48,7 +48,7 @@ impl HeldReader {
     /// Whether the connection must be dropped to relieve SQLite's heap.
     #[must_use]
     pub fn must_release_memory(&self) -> bool {
-        self.reader.heap().must_release()
+        self.reader.heap().must_roll_back()
     }
 
     /// The part of SQLite's heap that the connection holds.

@@ -147,6 +147,27 @@ fn mistaken_recovery_stops_a_running_cluster_until_it_is_resumed() {
 }
 
 #[test]
+fn interrupted_resumption_is_completed_by_repeating_it() {
+    let mut cluster = recovered_without_two();
+    (1..3).for_each(|node| cluster.start_node(node));
+    assert_stopped(&mut cluster);
+    cluster.kill(0);
+    // Each node saves the resumption in one step, so it dies either before or after that.
+    let resume = ["recover", "-resume", "-yes"];
+    cluster.kill(2);
+    assert_contains(&on(&cluster, 1, &resume).unwrap(), "Resumed: node node2.");
+    cluster.kill(1);
+    (1..3).for_each(|node| cluster.start_node(node));
+    assert_rejects(&mut cluster, 2, "default", "a recovery has replaced");
+    on(&cluster, 2, &resume).unwrap();
+    (1..3).for_each(|node| cluster.wait_ready(node));
+    for name in BOTH {
+        let address = at(cluster.address(2), name);
+        expect_rows_at(&mut cluster, &address, &[1]);
+    }
+}
+
+#[test]
 fn clone_that_was_recovered_with_peers_json_stops_nothing() {
     let archive = Archive::new();
     let mut production = archive.start(1, &[]);

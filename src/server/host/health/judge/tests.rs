@@ -120,7 +120,7 @@ fn availability_needs_a_majority_and_a_leader() {
         (&[Corrupt(2), Corrupt(3)], "no no unknown [] available:3!"),
         (&[Asleep, Full(2, true), Full(3, true)], "no no unknown [] available:2 available:3"),
         (&[At(2, 9), At(3, 9)], "yes no yes [] redundant:2 redundant:3"),
-        (&[Leaderless(1)], "no no no [] available:1!"),
+        (&[Leaderless(1)], "no no unknown [] available:1!"),
     ]);
     // A failing check already explains the default database.
     assert_table(3, GroupId::DEFAULT, &[

@@ -36,6 +36,14 @@ pub(super) enum Activity {
     Pinned,
 }
 
+/// An account that must give way.
+pub(super) struct Victim {
+    pub(super) index: usize,
+    pub(super) activity: Activity,
+    /// Whether its database holds so much that an operator should know.
+    pub(super) is_greedy: bool,
+}
+
 /// When an allocation can be made.
 #[derive(Debug, PartialEq)]
 pub(super) enum Admission {
@@ -99,9 +107,8 @@ impl Pressure {
         self.sum(|activity| activity == Activity::Pinned) > 9 * self.level
     }
 
-    /// Returns the index of the next account to give way, and whether its database holds so much
-    /// that an operator should know.
-    pub(super) fn take_victim(&mut self) -> Option<(usize, bool)> {
+    /// Returns the next account to give way.
+    pub(super) fn take_victim(&mut self) -> Option<Victim> {
         let staying = self.sum(|activity| activity != Activity::Releasing);
         if staying <= 10 * self.level {
             return None;
@@ -135,10 +142,11 @@ impl Pressure {
         let held = self.held_by(&victim);
         self.held.insert(victim.tenant, held - victim.bytes);
         self.holdings[index].activity = Activity::Releasing;
-        Some((
+        Some(Victim {
             index,
-            victim.activity == Activity::InUse || held > self.level,
-        ))
+            activity: victim.activity,
+            is_greedy: victim.activity == Activity::InUse || held > self.level,
+        })
     }
 
     /// Judges the latest allocation of an account.
@@ -199,7 +207,7 @@ mod tests {
             is_writer: false,
         });
         let mut pressure = Pressure::new(160 << 20, holdings.collect());
-        let victims = std::iter::from_fn(|| Some(pressure.take_victim()?.0)).collect();
+        let victims = std::iter::from_fn(|| Some(pressure.take_victim()?.index)).collect();
         (pressure, victims)
     }
 
