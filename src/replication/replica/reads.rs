@@ -217,6 +217,8 @@ impl Reads {
         let readers = self.watches.readers()?;
         if program.has_write_keyword() {
             return Ok(false);
+        } else if readers.is_known_query(program) {
+            return Ok(true);
         }
         let cancel_token = CancelToken::default();
         let _cancel_on_drop = cancel_token.drop_guard();

@@ -192,11 +192,13 @@ impl PinnedSnapshot {
         let to = (from + pages - 1).min(last);
         let count = usize::try_from((to + 1).saturating_sub(from)).expect("at most one run");
         let mut bytes = vec![0; count * size.len()];
-        let page = |number| u32::try_from(number).ok().and_then(PageNumber::new);
-        let mut unread: Vec<(PageNumber, usize)> = (from..=to)
-            .map(|number| page(number).expect("between 1 and the page count"))
-            .zip((0..).step_by(size.len()))
-            .collect();
+        let Some(first) = u32::try_from(from).ok().and_then(PageNumber::new) else {
+            return Ok(Bytes::new());
+        };
+        let unread = self.with_image(|pinned| Ok(pinned.read_run(first, &mut bytes)))?;
+        let place =
+            |page: PageNumber| (page, (page.number() - first.number()) as usize * size.len());
+        let mut unread = Vec::from_iter(unread.into_iter().map(place));
         let deadline = Instant::now() + REPAIR_WAIT_TIMEOUT;
         loop {
             let mut failed = None;

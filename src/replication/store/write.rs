@@ -424,7 +424,8 @@ impl WriteQueue {
     /// be delayed.
     pub(crate) fn next_batch_at(&self) -> Option<Instant> {
         let newest = self.writer_thread.in_flight().newest()?;
-        (self.state.lock().lanes.begins() == 0).then(|| newest.since + BATCH_INTERVAL)
+        let state = self.state.lock();
+        (state.lanes.begins() == 0).then(|| newest.since + state.delay.overlap_after())
     }
 
     /// Takes the next transaction or batch. A batch must be ended with [`Self::end_batch`].
@@ -531,14 +532,19 @@ impl WriteQueue {
     /// Ends the turn of a batch whose requests have all run, or have returned to the queue.
     pub(crate) fn end_batch(self: &Arc<Self>, batch: &WriteBatch) {
         let (queue, completed, since) = (Arc::clone(self), batch.completed, batch.since);
+        let newest = self.writer_thread.in_flight().newest();
+        let has_proposed = newest.as_ref().is_some_and(|newest| newest.since >= since);
         let record = move || {
             let elapsed = since.elapsed();
             queue.stages.record_batch(completed, elapsed);
             let mut state = queue.state.lock();
             let waiting = state.lanes.writes();
             state.delay.record_batch(completed, waiting, elapsed);
+            if has_proposed {
+                state.delay.record_commit(elapsed);
+            }
         };
-        match self.writer_thread.in_flight().newest() {
+        match newest {
             Some(newest) => newest.promise.then(move |_| record()),
             None => record(),
         }
@@ -666,5 +672,3 @@ const COMMIT_GRACE_PERIOD: Duration = Duration::from_millis(300);
 /// Once a batch has run for this long, the remaining writes of its current pipeline fail as not
 /// committed, and their sender retries them.
 const PIPELINE_TIME_MAX: Duration = Duration::from_secs(1);
-/// The least time between a pending commit and the next batch.
-const BATCH_INTERVAL: Duration = Duration::from_millis(5);

@@ -1,4 +1,4 @@
-/* SQLite's unmodified source, and the one function that its API lacks. */
+/* SQLite's unmodified source, and the few functions that its API lacks. */
 
 #include "sqlite3.c"
 
@@ -15,4 +15,100 @@ int wallaby_mark_like(sqlite3 *db, const char *name, int arguments, int is_case_
     }
     function->funcFlags |= SQLITE_FUNC_LIKE | (is_case_sensitive ? SQLITE_FUNC_CASE : 0);
     return SQLITE_OK;
+}
+
+typedef void (*wallaby_function)(sqlite3_context *, int, sqlite3_value **);
+
+/* A scalar function that has been replaced. */
+struct wallaby_original {
+    wallaby_function call;
+    void *user_data;
+};
+
+/*
+ * Replaces a scalar function with `wrapper`, which gets the same flags, and can pass its calls on
+ * to `original`. Like sqlite3_create_function_v2, it destroys the user data if it fails.
+ */
+int wallaby_wrap_function(sqlite3 *db, const char *name, int arguments, wallaby_function wrapper,
+                          void *user_data, void (*destroy)(void *),
+                          struct wallaby_original *original) {
+    FuncDef *function = sqlite3FindFunction(db, name, arguments, SQLITE_UTF8, 0);
+    /* The replacement would destroy the user data of a function that has a destructor. */
+    if (function == 0 || ((function->funcFlags & SQLITE_FUNC_BUILTIN) == 0 &&
+                          function->u.pDestructor != 0)) {
+        destroy(user_data);
+        return SQLITE_MISUSE;
+    }
+    u32 flags = function->funcFlags & ~SQLITE_FUNC_BUILTIN;
+    original->call = function->xSFunc;
+    original->user_data = function->pUserData;
+    int code = sqlite3_create_function_v2(db, name, arguments, SQLITE_UTF8, user_data, wrapper, 0,
+                                          0, destroy);
+    if (code == SQLITE_OK) {
+        sqlite3FindFunction(db, name, arguments, SQLITE_UTF8, 0)->funcFlags = flags;
+    }
+    return code;
+}
+
+/* Passes the running call of a wrapper on. */
+void wallaby_call_original(const struct wallaby_original *original, sqlite3_context *context,
+                           int count, sqlite3_value **arguments) {
+    void *own = context->pFunc->pUserData;
+    context->pFunc->pUserData = original->user_data;
+    original->call(context, count, arguments);
+    context->pFunc->pUserData = own;
+}
+
+static int wallaby_demote_instructions(VdbeOp *instructions, int count) {
+    int has_rollback = 0;
+    for (VdbeOp *it = instructions; it < instructions + count; it++) {
+        if ((it->opcode == OP_Halt || it->opcode == OP_HaltIfNull) && it->p2 == OE_Rollback) {
+            it->p2 = OE_Abort;
+            has_rollback = 1;
+        } else if (it->opcode == OP_VUpdate && it->p5 == OE_Rollback) {
+            it->p5 = OE_Abort;
+            has_rollback = 1;
+        }
+    }
+    return has_rollback;
+}
+
+/*
+ * Makes a compiled statement and its triggers resolve conflicts with ABORT in place of ROLLBACK.
+ * Returns whether that has changed anything.
+ */
+int wallaby_demote_rollback(sqlite3_stmt *statement) {
+    Vdbe *program = (Vdbe *)statement;
+    int has_rollback = wallaby_demote_instructions(program->aOp, program->nOp);
+    for (SubProgram *trigger = program->pProgram; trigger != 0; trigger = trigger->pNext) {
+        has_rollback |= wallaby_demote_instructions(trigger->aOp, trigger->nOp);
+    }
+    /* ABORT undoes the statement from its journal. */
+    program->usesStmtJournal |= has_rollback;
+    return has_rollback;
+}
+
+/*
+ * Discards the temporary database. A change of `PRAGMA temp_store` does that too, but also makes
+ * SQLite parse the main schema again.
+ */
+int wallaby_discard_temporary(sqlite3 *db) {
+    Btree *temporary = db->aDb[1].pBt;
+    if (temporary == 0) {
+        return SQLITE_OK;
+    }
+    if (!db->autoCommit || db->nVdbeActive > 0) {
+        return SQLITE_MISUSE;
+    }
+    sqlite3BtreeClose(temporary);
+    db->aDb[1].pBt = 0;
+    sqlite3ResetOneSchema(db, 1, 0);
+    sqlite3VtabUnlockList(db);
+    sqlite3ExpirePreparedStatements(db, 0);
+    return SQLITE_OK;
+}
+
+/* Sets the size of the page cache. `PRAGMA cache_size` also sets that of each buffer of a sort. */
+void wallaby_set_page_cache(sqlite3 *db, int kib) {
+    sqlite3BtreeSetCacheSize(db->aDb[0].pBt, -kib);
 }

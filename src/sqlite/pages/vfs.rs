@@ -11,6 +11,7 @@
 pub(crate) mod callback_panic;
 pub(crate) mod ffi;
 pub(crate) mod info;
+mod read_ahead;
 pub(crate) mod shim;
 pub(crate) mod temporary_file;
 pub(crate) mod unreadable_schema;
@@ -414,7 +415,7 @@ unsafe extern "C" fn read(
                 ptr::write_bytes(bytes.cast::<u8>(), 0, length);
                 slice::from_raw_parts_mut(bytes.cast::<u8>(), length)
             };
-            return ResultCode::of(shim.read_verified(real, location, position, buffer));
+            return ResultCode::of(shim.read(real, location, position, buffer));
         }
         match real.methods().xRead {
             Some(read) => shim.disk_call(|| {

@@ -2,9 +2,9 @@
 //!
 //! A function call is a single VDBE instruction and cannot be interrupted: `instr` on two 32 MiB
 //! strings takes hours. The replacements reject calls that would take more than a few seconds, and
-//! delegate the others to SQLite's implementation on a separate in-memory connection. SQLite calls
-//! the progress handler only in loops, and a statement can make thousands of calls without looping,
-//! so the replacements also check for timeout and cancellation.
+//! pass the others on to SQLite's implementation. SQLite calls the progress handler only in loops,
+//! and a statement can make thousands of calls without looping, so the replacements also check for
+//! timeout and cancellation.
 
 pub(crate) mod builtins;
 mod cost;
@@ -16,7 +16,7 @@ mod series;
 pub(crate) mod snippet;
 pub(crate) mod vector;
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::sync::Arc;
 
 use rusqlite::types::ValueRef;
@@ -25,7 +25,7 @@ use wallaby_mutants::Bug;
 
 use crate::failure::Failure;
 use crate::guard::authorizer::Guard;
-use crate::raw::{self, Prepared};
+use crate::raw;
 
 /// The cost model of a replaced function.
 #[derive(Debug)]
@@ -35,8 +35,6 @@ struct SlowFunction {
     growth: Growth,
     /// The maximum cost of a call: a few seconds, by measurement.
     work_max: u64,
-    /// Whether text results carry the JSON subtype, so that other functions nest them as JSON.
-    is_json: bool,
 }
 
 /// The maximum size of a polygon in a comparison.
@@ -57,7 +55,6 @@ const fn slow(name: &'static CStr, arguments: u8, growth: Growth, work_max: u64)
         arguments,
         growth,
         work_max,
-        is_json: false,
     }
 }
 
@@ -68,7 +65,7 @@ const fn geometric(name: &'static CStr) -> SlowFunction {
 }
 
 /// [`like`] and [`regexp`] need no such limit, because they can be interrupted during a call.
-const SLOW_FUNCTIONS: [SlowFunction; 10] = [
+static SLOW_FUNCTIONS: [SlowFunction; 10] = [
     geometric(c"geopoly_overlap"),
     geometric(c"geopoly_within"),
     slow(c"instr", 2, Growth::Product(cost::of_search), 1 << 36),
@@ -78,97 +75,38 @@ const SLOW_FUNCTIONS: [SlowFunction; 10] = [
     slow(c"rtrim", 2, Growth::Product(cost::of_trim), 1 << 28),
     slow(c"unhex", 2, Growth::Product(cost::of_unhex), 1 << 28),
     slow(c"jsonb_patch", 2, Growth::Patch, 1 << 34),
-    SlowFunction {
-        is_json: true,
-        ..slow(c"json_patch", 2, Growth::Patch, 1 << 34)
-    },
+    slow(c"json_patch", 2, Growth::Patch, 1 << 34),
 ];
 
-/// The per-connection state of a replaced function.
-#[derive(Debug)]
-pub(crate) struct Delegate {
-    slow: &'static SlowFunction,
-    guard: Arc<Guard>,
-    /// Created on the first call, because most connections never need it.
-    evaluator: Option<Evaluator>,
-}
-
-/// SQLite's built-in function on a separate connection. The statement is declared first so that it
-/// is dropped before the connection.
-#[derive(Debug)]
-struct Evaluator {
-    statement: Prepared,
-    _connection: Connection,
-}
-
-impl Delegate {
-    pub(crate) fn name(&self) -> &'static CStr {
-        self.slow.name
-    }
-
-    pub(crate) fn argument_count(&self) -> u8 {
-        self.slow.arguments
-    }
-
-    pub(crate) fn is_json(&self) -> bool {
-        self.slow.is_json
-    }
-
-    /// Returns the error for a call that begins with these arguments, if the call is too expensive
-    /// or the statement must be interrupted.
-    pub(crate) fn check_cost(&self, arguments: [ValueRef<'_>; 2]) -> Option<Failure> {
+impl SlowFunction {
+    /// Fails if a call that begins with these arguments is too expensive, or if the statement must
+    /// be interrupted.
+    fn check_cost(&self, arguments: [ValueRef<'_>; 2], guard: &Guard) -> Result<(), Failure> {
         let bytes = arguments.map(|value| value.as_bytes().unwrap_or_default());
         let [first, second] = bytes.map(|bytes| bytes.len() as u64);
-        let work = match self.slow.growth {
+        let work = match self.growth {
             Growth::Product(_) => first * second,
             Growth::SquareOfSum => (first + second).saturating_pow(2),
             Growth::Patch => (first + second) * second,
         };
-        let estimate = || match self.slow.growth {
+        let estimate = || match self.growth {
             Growth::Product(estimate) => Some(estimate(bytes[0], bytes[1])),
             Growth::SquareOfSum => None,
             Growth::Patch => patch_cost(arguments),
         };
-        if work > self.slow.work_max && estimate().is_none_or(|work| work > self.slow.work_max) {
-            let name = self.slow.name.to_string_lossy();
+        if work > self.work_max && estimate().is_none_or(|work| work > self.work_max) {
+            let name = self.name.to_string_lossy();
             let message = format!(
                 "{name}() would take too long on values of this size: \
                 use shorter values, or compute the result in the application"
             );
-            return Some(over_limit(message));
+            return Err(over_limit(message));
         }
         // Skip the interrupt check for cheap calls.
-        let is_over = work > self.slow.work_max >> 10 && self.guard.interrupts();
-        is_over.then(interrupted)
-    }
-
-    /// Returns the prepared statement `SELECT function(?1, ...)`.
-    ///
-    /// # Errors
-    ///
-    /// SQLite is out of memory.
-    pub(crate) fn statement(&mut self) -> Result<&mut Prepared, Failure> {
-        if self.evaluator.is_none() {
-            self.evaluator = Some(Evaluator::new(self.slow)?);
+        if work > self.work_max >> 10 && guard.interrupts() {
+            return Err(interrupted());
         }
-        let evaluator = self.evaluator.as_mut();
-        Ok(&mut evaluator
-            .expect("the evaluator was created above")
-            .statement)
-    }
-}
-
-impl Evaluator {
-    fn new(slow: &SlowFunction) -> Result<Self, Failure> {
-        let connection = Connection::open_in_memory()?;
-        let marks = vec!["?"; usize::from(slow.arguments)].join(",");
-        let sql = format!("SELECT {}({marks})", slow.name.to_string_lossy());
-        let sql = CString::new(sql).expect("function names contain no NUL");
-        let (statement, _) = Prepared::new(&connection, &sql, 0)?;
-        Ok(Self {
-            statement: statement.expect("the SQL is not blank"),
-            _connection: connection,
-        })
+        Ok(())
     }
 }
 
@@ -245,12 +183,9 @@ fn interrupted() -> Failure {
 /// SQLite is out of memory.
 pub(crate) fn install(connection: &Connection, guard: &Arc<Guard>) -> Result<(), Failure> {
     for slow in &SLOW_FUNCTIONS {
-        let delegate = Delegate {
-            slow,
-            guard: Arc::clone(guard),
-            evaluator: None,
-        };
-        raw::install_function(connection, Box::new(delegate))?;
+        let guard = Arc::clone(guard);
+        let check = move |arguments: [ValueRef<'_>; 2]| slow.check_cost(arguments, &guard);
+        raw::wrap_function(connection, slow.name, slow.arguments, Box::new(check))?;
     }
     Ok(())
 }

@@ -12,6 +12,7 @@ mod capture;
 mod full_text;
 mod table_function;
 mod text_match;
+mod wrapped_function;
 
 use crate::failure::Failure;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -22,14 +23,22 @@ use std::ptr::{self, NonNull};
 use rusqlite::{Connection, ffi};
 use wallaby_pages::{catch_callback_panic, resume_callback_panic};
 
-use crate::functions::Delegate;
+use crate::guard::limits::{LARGE_CACHE_KIB_MAX, USUAL_CACHE_KIB};
 use crate::results::packed_rows::ValueRef;
 use crate::values::Value;
 pub(crate) use callbacks::{guard_of, install};
 pub(crate) use capture::{start_capture, stop_capture};
 pub(crate) use full_text::install_snippet;
 pub(crate) use table_function::{Scan, TableFunction, plan_arguments, take_arguments};
-pub(crate) use text_match::{TextMatch, Wildcards};
+pub(crate) use text_match::{Compiled, TextMatch, Wildcards};
+pub(crate) use wrapped_function::wrap_function;
+
+// `pages/sqlite.c` defines these.
+unsafe extern "C" {
+    fn wallaby_demote_rollback(statement: *mut ffi::sqlite3_stmt) -> c_int;
+    fn wallaby_set_page_cache(database: *mut ffi::sqlite3, kib: c_int);
+    fn wallaby_discard_temporary(database: *mut ffi::sqlite3) -> c_int;
+}
 
 /// Returns the error of the last call on `database`.
 ///
@@ -53,6 +62,10 @@ pub(crate) struct Prepared {
     statement: NonNull<ffi::sqlite3_stmt>,
     /// The result of [`Self::memory_bytes`], which takes a pass over the program.
     memory_bytes: Option<usize>,
+    /// For each parameter up to the last one that is bound, its value if that is an integer.
+    integers: Vec<Option<i64>>,
+    /// See [`Self::demote_rollback`].
+    is_demoted: bool,
 }
 
 // SAFETY: in multi-thread mode, any thread may use a statement while no other thread uses it or its
@@ -93,6 +106,8 @@ impl Prepared {
             NonNull::new(statement).map(|statement| Self {
                 statement,
                 memory_bytes: None,
+                integers: Vec::new(),
+                is_demoted: false,
             }),
             offset + used,
         ))
@@ -141,14 +156,6 @@ impl Prepared {
         usize::try_from(count).unwrap_or(0)
     }
 
-    /// Returns the index of the parameter with this name, which includes its prefix.
-    pub(crate) fn parameter_index(&self, name: &CStr) -> Option<usize> {
-        // SAFETY: the statement is live and the name is NUL-terminated.
-        let index =
-            unsafe { ffi::sqlite3_bind_parameter_index(self.statement.as_ptr(), name.as_ptr()) };
-        usize::try_from(index).ok().filter(|&index| index > 0)
-    }
-
     /// Returns the name of the parameter at the 1-based `index`, with its prefix.
     pub(crate) fn parameter_name(&self, index: usize) -> Option<String> {
         let statement = self.statement.as_ptr();
@@ -164,7 +171,25 @@ impl Prepared {
     }
 
     /// Binds a copy of `value` to the parameter at the 1-based `index`.
+    ///
+    /// Any binding of a value that the plan depends on, as in `LIMIT ?`, makes SQLite compile the
+    /// statement again. An integer is therefore bound only if it changes.
     pub(crate) fn bind(&mut self, index: usize, value: &Value) -> Result<(), Failure> {
+        let integer = match value {
+            Value::Integer(integer) => Some(*integer),
+            _ => None,
+        };
+        if integer.is_some() && self.integers.get(index - 1) == Some(&integer) {
+            return Ok(());
+        }
+        self.integers.resize(self.integers.len().max(index), None);
+        self.integers[index - 1] = None;
+        self.bind_value(index, value)?;
+        self.integers[index - 1] = integer;
+        Ok(())
+    }
+
+    fn bind_value(&mut self, index: usize, value: &Value) -> Result<(), Failure> {
         let statement = self.statement.as_ptr();
         let index = c_int::try_from(index).unwrap_or(c_int::MAX);
         // SAFETY: the statement is live; pointer and length describe one buffer, which SQLite
@@ -211,13 +236,29 @@ impl Prepared {
         }
     }
 
-    /// Resets the statement and clears its bindings, so that it can run again.
+    /// Resets the statement and frees its bound values. Integers stay, for [`Self::bind`], so the
+    /// next run must bind every parameter.
     pub(crate) fn reset(&mut self) {
+        let statement = self.statement.as_ptr();
         // SAFETY: the statement is live. The result code only repeats that of the last step.
         unsafe {
-            ffi::sqlite3_reset(self.statement.as_ptr());
-            ffi::sqlite3_clear_bindings(self.statement.as_ptr());
+            ffi::sqlite3_reset(statement);
+            for (index, _) in (1..).zip(&self.integers).filter(|(_, it)| it.is_none()) {
+                ffi::sqlite3_bind_null(statement, index);
+            }
         }
+    }
+
+    /// Makes the conflicts that would roll back the transaction abort only the statement, whether
+    /// the ROLLBACK is in the statement, a table or a trigger. It must not be running.
+    pub(crate) fn demote_rollback(&mut self) {
+        // SAFETY: the statement is live, and no other thread uses it.
+        self.is_demoted |= unsafe { wallaby_demote_rollback(self.statement.as_ptr()) } != 0;
+    }
+
+    /// Whether [`Self::demote_rollback`] has changed the statement.
+    pub(crate) const fn is_demoted(&self) -> bool {
+        self.is_demoted
     }
 
     /// Returns whether the statement leaves the database file unchanged (`sqlite3_stmt_readonly`).
@@ -374,6 +415,32 @@ pub(crate) fn release_page_cache(connection: &Connection) {
     unsafe { ffi::sqlite3_db_release_memory(connection.handle()) };
 }
 
+/// Discards all temporary objects. No transaction may be open.
+pub(crate) fn discard_temporary(connection: &Connection) -> Result<(), Failure> {
+    // SAFETY: the connection is open and borrowed by this thread.
+    match unsafe { wallaby_discard_temporary(connection.handle()) } {
+        ffi::SQLITE_OK => Ok(()),
+        code => Err(Failure::new(code, "temporary objects are still in use")),
+    }
+}
+
+/// Gives a connection that may visit a whole index in random order a page cache to match the limit
+/// of the heap. SQLite keeps that size only if `PRAGMA cache_size` was set before.
+pub(crate) fn enlarge_page_cache(connection: &Connection) {
+    let Some(heap_bytes) = wallaby_pages::heap_bytes_max() else {
+        return;
+    };
+    let kib = ((heap_bytes / 16) >> 10).clamp(USUAL_CACHE_KIB, LARGE_CACHE_KIB_MAX);
+    let kib = c_int::try_from(kib).expect("the size is clamped");
+    // SAFETY: the connection is open and borrowed by this thread.
+    unsafe { wallaby_set_page_cache(connection.handle(), kib) };
+}
+
+/// Returns the approximate memory of the connection's page caches.
+pub(crate) fn page_cache_bytes(connection: &Connection) -> u64 {
+    status(connection, ffi::SQLITE_DBSTATUS_CACHE_USED)
+}
+
 /// Defines a collation under which all text is equal. If that fails, it stays undefined.
 pub(crate) fn define_placeholder_collation(connection: &Connection, name: &str) {
     type Text = *const c_void;
@@ -472,90 +539,6 @@ fn status(connection: &Connection, counter: c_int) -> u64 {
     current.unsigned_abs().into()
 }
 
-/// Replaces a built-in function on this connection. rusqlite's equivalent panics if SQLite runs out
-/// of memory while reading an argument.
-pub(crate) fn install_function(
-    connection: &Connection,
-    delegate: Box<Delegate>,
-) -> Result<(), Failure> {
-    let name = delegate.name();
-    let count = c_int::from(delegate.argument_count());
-    let mut flags = ffi::SQLITE_UTF8 | ffi::SQLITE_DETERMINISTIC | ffi::SQLITE_INNOCUOUS;
-    if delegate.is_json() {
-        flags |= ffi::SQLITE_RESULT_SUBTYPE;
-    }
-    let context = Box::into_raw(delegate).cast::<c_void>();
-    // SAFETY: the connection is open and borrowed by this thread. SQLite owns the box from here on,
-    // and calls `release_delegate` when it is done with it, also if this call fails.
-    unsafe {
-        let database = connection.handle();
-        let code = ffi::sqlite3_create_function_v2(
-            database,
-            name.as_ptr(),
-            count,
-            flags,
-            context,
-            Some(delegated),
-            None,
-            None,
-            Some(release_delegate),
-        );
-        if code != ffi::SQLITE_OK {
-            return Err(last_failure(database, code));
-        }
-    }
-    Ok(())
-}
-
-unsafe extern "C" fn release_delegate(context: *mut c_void) {
-    catch_callback_panic((), || {
-        // SAFETY: the pointer came from `Box::into_raw` above; SQLite calls this once.
-        drop(unsafe { Box::from_raw(context.cast::<Delegate>()) });
-    });
-}
-
-unsafe extern "C" fn delegated(
-    context: *mut ffi::sqlite3_context,
-    count: c_int,
-    arguments: *mut *mut ffi::sqlite3_value,
-) {
-    // SAFETY: SQLite passes the registered delegate and `count` arguments, on the connection's
-    // thread. The call is not reentrant, because the delegate's statement runs on another
-    // connection.
-    let (delegate, arguments) = unsafe {
-        (
-            &mut *ffi::sqlite3_user_data(context).cast::<Delegate>(),
-            std::slice::from_raw_parts(arguments, usize::try_from(count).unwrap_or(0)),
-        )
-    };
-    // SAFETY: the values are valid during this call. Only the bytes of TEXT and BLOB values are
-    // read, which needs no type conversion, and nothing uses them once the function computes.
-    let content = |number: usize| unsafe {
-        use rusqlite::types::ValueRef;
-        let Some(&value) = arguments.get(number) else {
-            return ValueRef::Null;
-        };
-        let bytes = |start| bytes_of(start, ffi::sqlite3_value_bytes(value));
-        match ffi::sqlite3_value_type(value) {
-            ffi::SQLITE_TEXT => ValueRef::Text(bytes(ffi::sqlite3_value_text(value))),
-            ffi::SQLITE_BLOB => ValueRef::Blob(bytes(ffi::sqlite3_value_blob(value).cast())),
-            _ => ValueRef::Null,
-        }
-    };
-    let is_json = delegate.is_json();
-    let body = || match delegate.check_cost([0, 1].map(content)) {
-        Some(failure) => Err(failure),
-        None => delegate.statement().and_then(|prepared| {
-            // SAFETY: as above; the statement is live.
-            let result = unsafe { compute(context, prepared, arguments, is_json) };
-            prepared.reset();
-            result
-        }),
-    };
-    // SAFETY: this is the running call.
-    unsafe { call_function(context, body) };
-}
-
 /// Runs the body of a SQL function, and makes its failure or panic the function's error.
 ///
 /// # Safety
@@ -580,42 +563,25 @@ unsafe fn call_function(
     }
 }
 
-/// Binds `arguments` to a statement, and makes its single result value the function's result.
-/// The statement gets the caller's limit on values.
-///
-/// # Safety
-/// `context` and `arguments` belong to a function call that is still in progress.
-unsafe fn compute(
-    context: *mut ffi::sqlite3_context,
-    prepared: &mut Prepared,
-    arguments: &[*mut ffi::sqlite3_value],
-    is_json: bool,
-) -> Result<(), Failure> {
-    let statement = prepared.statement.as_ptr();
-    // SAFETY: both connections are open, and only this thread uses them.
-    unsafe {
-        let limit = ffi::SQLITE_LIMIT_LENGTH;
-        let bytes_max = ffi::sqlite3_limit(ffi::sqlite3_context_db_handle(context), limit, -1);
-        ffi::sqlite3_limit(ffi::sqlite3_db_handle(statement), limit, bytes_max);
-    }
-    for (number, &value) in (1..).zip(arguments) {
-        // SAFETY: the statement is live, and the caller guarantees that the value is valid.
-        let code = unsafe { ffi::sqlite3_bind_value(statement, number, value) };
-        if code != ffi::SQLITE_OK {
-            return Err(prepared.failure(code));
-        }
-    }
-    if prepared.step()? {
-        // SAFETY: the statement has a row with one value, which SQLite copies.
-        unsafe {
-            ffi::sqlite3_result_value(context, ffi::sqlite3_column_value(statement, 0));
-            if is_json && ffi::sqlite3_column_type(statement, 0) == ffi::SQLITE_TEXT {
-                ffi::sqlite3_result_subtype(context, JSON_SUBTYPE);
-            }
-        }
-    }
-    Ok(())
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// The subtype with which SQLite marks JSON text.
-const JSON_SUBTYPE: u32 = b'J' as u32;
+    #[test]
+    fn bound_limit_is_compiled_again_only_if_it_changes() {
+        let connection = Connection::open_in_memory().unwrap();
+        let sql = c"SELECT ? || value FROM json_each('[1, 2, 3]') LIMIT ?";
+        let mut prepared = Prepared::new(&connection, sql, 0).unwrap().0.unwrap();
+        let runs = [(b"a", 1), (b"b", 1), (b"c", 2), (b"d", 2)].map(|(text, limit)| {
+            prepared.bind(1, &Value::Text(text.to_vec())).unwrap();
+            prepared.bind(2, &Value::Integer(limit)).unwrap();
+            let mut rows = String::new();
+            while prepared.step().unwrap() {
+                rows += &crate::schema::text_of(&prepared, 0);
+            }
+            prepared.reset();
+            format!("{rows} {}", prepared.take_recompilations())
+        });
+        assert_eq!(runs, ["a1 1", "b1 0", "c1c2 1", "d1d2 0"]);
+    }
+}

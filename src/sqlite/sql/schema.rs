@@ -104,7 +104,10 @@ pub(crate) fn shadow_tables(
                 .iter()
                 .map(|suffix| format!("{owner}_{suffix}"))
                 .collect(),
-            None => marked_by_module(connection, schema, &owner)?,
+            None => {
+                shadows.has_extension = true;
+                marked_by_module(connection, schema, &owner)?
+            }
         };
         for name in names {
             shadows.insert(&name, &owner);

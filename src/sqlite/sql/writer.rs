@@ -7,8 +7,9 @@
 //! An aborted batch has had no external effect, so the writer reruns it and skips the offending
 //! statement, or the whole request if it has `transaction`. The skipped part keeps its recorded
 //! error, and all other results come from the last run. After a second abort, only the requests
-//! before the offending one are rerun, and the caller starts its next batch with that request. This
-//! bounds the number of runs.
+//! before the offending one are rerun, and the caller starts its next batch with that request. If
+//! that request is the first, its further conflicts abort only their statements. This bounds the
+//! number of runs.
 //!
 //! A batch is also bounded in time. It ends after the request that exceeds its time budget. A
 //! request that exceeds the budget by far is preempted and starts the next batch, so that earlier
@@ -41,8 +42,9 @@ use crate::functions::extensions::Extensions;
 use crate::functions::{builtins, data_version};
 use crate::guard::authorizer::{Guard, Mode};
 use crate::guard::cancellation::{CancelToken, Transition};
-use crate::guard::limits::Limits;
+use crate::guard::limits::{Limits, USUAL_CACHE_KIB};
 use crate::program::{Program, RqliteProgram};
+use crate::raw;
 use crate::results::reply::Reply;
 use crate::results::result_rows::RowFormat;
 use crate::schema::schema_log::SchemaChanges;
@@ -258,19 +260,22 @@ impl Writer {
         let (mut executor, pragmas) = wallaby_pages::with_any_schema(connection, || {
             // FULL makes SQLite call xSync at every commit, where the commit is proposed.
             connection.execute_batch("PRAGMA synchronous=FULL")?;
-            if options.limits.is_heap_shared {
-                let cache_kib = options.limits.cache_bytes_max >> 10;
-                connection.execute_batch(&format!("PRAGMA cache_size=-{cache_kib}"))?;
+            let cache_kib = if options.limits.is_heap_shared {
+                options.limits.cache_bytes_max as u64 >> 10
+            } else {
+                USUAL_CACHE_KIB
+            };
+            connection.execute_batch(&format!("PRAGMA cache_size=-{cache_kib}"))?;
+            if !options.limits.is_heap_shared {
+                raw::enlarge_page_cache(connection);
             }
             let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
             executor.map(|executor| (executor, wallaby_pages::pragmas(connection)))
         })?;
-        if options.limits.is_heap_shared {
-            // Free the parsed schema. SQLite parsed it before this connection's heap account
-            // existed, so its memory is not charged to that account. A follower never needs it, and
-            // a leader parses it again on first use.
-            executor.shrink(connection)?;
-        }
+        // Free the parsed schema. SQLite parsed it before this connection's heap account existed,
+        // so its memory is not charged to that account. A follower never needs it, and a leader
+        // parses it again on first use.
+        executor.shrink(connection)?;
         executor.tracker = Tracker::new(&options.capture);
         executor.settings.secure_delete_set = Arc::clone(&options.secure_delete);
         executor.settings.last_commit = Arc::clone(&options.last_commit);
@@ -423,7 +428,7 @@ impl Writer {
         if executor.guard.has_used_temp.load(Ordering::Relaxed) && self.parts.is_none() {
             // Cached statements would bypass the authorizer, which detects temporary objects.
             executor.cache.clear();
-            temporary::discard_objects(connection)?;
+            raw::discard_temporary(connection)?;
             executor.guard.has_used_temp.store(false, Ordering::Relaxed);
         }
         Ok(())
@@ -452,7 +457,7 @@ impl Writer {
         let mut skips = Skips::default();
         let mut aborts = 0;
         loop {
-            let attempt = self.attempt(connection, batch, &mut skips);
+            let attempt = self.attempt(connection, batch, &mut skips, aborts);
             // A request that runs alone continues with the counters of its earlier parts.
             if !matches!(attempt, Attempt::Committed(_)) {
                 self.executor.counters.restore(before);
@@ -495,12 +500,13 @@ impl Writer {
         }
     }
 
-    /// Runs a batch once, from BEGIN to COMMIT.
+    /// Runs a batch once, from BEGIN to COMMIT, after this number of `aborts`.
     fn attempt(
         &mut self,
         connection: &Connection,
         batch: SqlBatch<'_>,
         skips: &mut Skips,
+        aborts: usize,
     ) -> Attempt {
         self.ran_out_of_space = false;
         if batch.requests.is_empty() {
@@ -517,6 +523,8 @@ impl Writer {
         // abort.
         if skips.is_empty() {
             self.executor.may_abort = MayAbort::Until(Instant::now() + self.batch_time_max);
+        } else if aborts >= 2 && batch.requests.len() == 1 {
+            self.executor.may_abort = MayAbort::NotForConflicts;
         }
         let mut uncancellable = Vec::new();
         let attempt = match self.run_requests(connection, batch, skips, &mut uncancellable) {

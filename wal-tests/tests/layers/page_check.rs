@@ -111,6 +111,7 @@ fn flipped_bit_never_reaches_a_result() {
     for _ in 0..60 {
         let (offset, bit) = (4096 + random.below(bytes - 4096), random.below(8));
         flip(&path, offset, bit);
+        page_check.forget_cached();
         let page = u32::try_from(offset / 4096 + 1).unwrap();
         let location = PageLocation::Main(PageNumber::new(page).unwrap());
         match query(&readers, ALL) {

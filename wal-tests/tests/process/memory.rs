@@ -289,6 +289,23 @@ fn schema_is_bounded_and_queries_succeed_at_its_limit() {
     let view = large_view(views);
     assert!(is_rejected(execute(&format!("{view}; VACUUM"))));
     assert!(is_rejected(execute(&format!("BEGIN; {view}; COMMIT"))));
+    // After a few refusals, a request gets no more attempts until it drops something.
+    let small = "CREATE TABLE IF NOT EXISTS t(v)";
+    let texts = json!([
+        view,
+        small,
+        view,
+        view,
+        small,
+        "DROP TABLE IF EXISTS absent",
+        small
+    ]);
+    let body = texts.to_string();
+    let response = client().post(address, "/db/execute", "application/json", body.as_bytes());
+    let response: serde_json::Value = serde_json::from_str(&response.unwrap().body).unwrap();
+    let results = response["results"].as_array().unwrap().iter();
+    let rejected = Vec::from_iter(results.map(|result| is_rejected(result.to_string())));
+    assert_eq!(rejected, [true, false, true, true, true, false, false]);
     let column = format!(
         "ALTER TABLE t ADD COLUMN c DEFAULT '{}'",
         "x".repeat(200_000)

@@ -18,6 +18,8 @@ use super::{Corruption, LogError, LogIdentity};
 use crate::codec::decode_entry;
 use crate::types::{Entry, LogId};
 
+const LARGE_BATCH_BYTES: usize = 256 << 10;
+const SMALL_STEP_BYTES: u64 = 32 << 10;
 /// The largest preallocation step. Small enough that the extra sync is barely noticeable, and large
 /// enough that it happens only once in hundreds of batches.
 pub(super) const PREALLOCATE_BYTES: u64 = 1 << 20;
@@ -262,9 +264,16 @@ impl Segment {
 
     /// Preallocates more space if little is left. Called after the batch is acknowledged, to keep
     /// the extra sync out of that batch's latency.
-    pub(super) fn grow(&mut self, step_min: u64) -> Result<(), LogError> {
-        let step = (self.end / 2).next_multiple_of(4096);
-        let step = step.min(PREALLOCATE_BYTES).max(step_min);
+    ///
+    /// A large batch gains little from that, and would be written twice. More of them are likely
+    /// to follow, so only small records get space then.
+    pub(super) fn grow(&mut self, step_min: u64, batch_bytes: usize) -> Result<(), LogError> {
+        let step = if batch_bytes >= LARGE_BATCH_BYTES {
+            SMALL_STEP_BYTES
+        } else {
+            let step = (self.end / 2).next_multiple_of(4096);
+            step.min(PREALLOCATE_BYTES).max(step_min)
+        };
         let left = self.length - self.end;
         if left >= step / 2 || self.length >= self.capacity {
             return Ok(());

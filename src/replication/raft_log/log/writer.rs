@@ -167,7 +167,7 @@ impl Writer {
         waiting
             .drain(..)
             .for_each(|completion| completion.complete(None));
-        self.maintain(&records)
+        self.maintain(&records, bytes)
     }
 
     /// Writes `records` as one batch and syncs. Returns the locations of the entries.
@@ -273,7 +273,7 @@ impl Writer {
     }
 
     /// Deletes purged segments and preallocates space. Runs after the batch is acknowledged.
-    fn maintain(&mut self, records: &[(Record, u64)]) -> Result<(), LogError> {
+    fn maintain(&mut self, records: &[(Record, u64)], bytes: usize) -> Result<(), LogError> {
         let is_purge = |(record, _): &(Record, u64)| matches!(record, Record::Purge(_));
         // A corrupt segment may have been purged while it was still the last one.
         if records.iter().any(is_purge) || self.shared.corrupt.borrow().is_some() {
@@ -288,7 +288,7 @@ impl Writer {
             self.roll(0)?;
             remove_purged(self.files.as_ref(), &mut self.segments, self.written.purged)?;
         }
-        self.current().grow(preallocate_bytes)?;
+        self.current().grow(preallocate_bytes, bytes)?;
         self.publish_segments();
         Ok(())
     }

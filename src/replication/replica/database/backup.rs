@@ -9,6 +9,7 @@
 //! fails if the WAL reaches its limit meanwhile.
 
 pub(crate) mod free_pages;
+mod gzip;
 mod source;
 
 use std::io::Write;
@@ -17,14 +18,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use flate2::Compression;
-use flate2::write::GzEncoder;
-
 use super::read_index::catch_up_with_leader;
 use crate::forwarding::messages::ReadPurpose;
 use crate::health::backups::Backups;
 use crate::reads::ReadIndexKey;
 use crate::slot::Slot;
+use gzip::GzipWriter;
 use source::{SnapshotImage, Source};
 use wallaby_pages::DatabaseImage;
 use wallaby_runtime::auth::Credentials;
@@ -149,9 +148,9 @@ impl Backup {
         if !self.is_compressed {
             return self.source.write(&self.format, out);
         }
-        let mut gzip = GzEncoder::new(out, Compression::default());
+        let mut gzip = GzipWriter::new(out)?;
         self.source.write(&self.format, &mut gzip)?;
-        gzip.finish().map(|_| ())
+        gzip.finish()
     }
 
     /// Keeps the SQLite file under `path`, on the file system of the data directory. Blocks.

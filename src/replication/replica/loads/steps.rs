@@ -32,7 +32,7 @@ use wallaby_store::snapshot::PinnedSnapshot;
 use wallaby_store::write::WriteResult;
 use wallaby_store::write::submit_lock::SubmitLock;
 use wallaby_store::writer_thread::{Load, LoadKind, LoadSource, LoadStep};
-use wallaby_wal::format::frame_bytes;
+use wallaby_wal::format::{frame_bytes, frame_offset};
 use wallaby_wal::{DatabaseHash, PageCount, PageHash, PageNumber, PageSize};
 
 /// One load of a file.
@@ -272,7 +272,12 @@ impl FileLoad<'_> {
         pages: Vec<PageNumber>,
     ) -> Result<(SubmittedPages, DatabaseHash), RequestError> {
         let path = self.loads.options.data_dir.join("load.spool");
-        let spool = SpooledBytes::new(path, MEMORY_BYTES_MAX);
+        let bytes =
+            frame_offset(1, plan.page_size) + pages.len() as u64 * frame_bytes(plan.page_size);
+        let mut spool = SpooledBytes::new(path, MEMORY_BYTES_MAX);
+        if pages.len() <= self.step_pages(plan) as usize + 1 {
+            spool.borrow_heap(bytes);
+        }
         let mut submitted = SubmittedPages::of_load(plan.page_size, spool);
         let mut image = vec![0; plan.page_size.len()];
         let mut hash = plan.hash;

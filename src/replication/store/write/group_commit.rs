@@ -15,6 +15,10 @@
 //!   hence the margin.
 //!
 //! After a delay that was not worthwhile, attempts back off exponentially.
+//!
+//! A batch that is late although others are fast has waited for the CPU, not for the network or the
+//! disk. More batches would only add to that, so the next one then neither overlaps it nor goes
+//! without a delay.
 
 use std::time::Duration;
 
@@ -34,6 +38,10 @@ pub(crate) struct GroupCommitDelay {
     skip: u32,
     /// The initial value of `skip` in the last backoff.
     last_skip: u32,
+    /// The lowest latency in the current window of batches, and in the one before.
+    fastest: [Option<Duration>; 2],
+    /// The number of batches in the current window.
+    measured: u32,
 }
 
 impl GroupCommitDelay {
@@ -58,13 +66,36 @@ impl GroupCommitDelay {
         }
     }
 
+    /// Records the latency of a batch that has waited for the quorum with a commit of its own.
+    pub(crate) fn record_commit(&mut self, latency: Duration) {
+        self.measured = (self.measured + 1) % WINDOW_BATCHES;
+        if self.measured == 0 {
+            self.fastest = [None, self.fastest[0]];
+        }
+        self.fastest[0] = Some(self.fastest[0].map_or(latency, |it| it.min(latency)));
+    }
+
+    /// How long the next batch fills while a commit is pending.
+    pub(crate) fn overlap_after(&self) -> Duration {
+        if self.has_fast_quorum() {
+            LATE_INTERVAL
+        } else {
+            BATCH_INTERVAL
+        }
+    }
+
+    fn has_fast_quorum(&self) -> bool {
+        self.fastest.iter().flatten().any(|it| *it < BATCH_INTERVAL)
+    }
+
     /// Returns the maximum delay for the next batch, given `waiting` queued writes, or `None` for
     /// no delay. Call once per batch, and call [`Self::record_delay`] after a delay.
     pub(crate) fn begin(&mut self, waiting: usize) -> Option<Duration> {
         if waiting >= self.expected {
             return None;
         }
-        if self.skip > 0 {
+        let is_cpu_busy = self.has_fast_quorum() && self.latency > BATCH_INTERVAL;
+        if self.skip > 0 && !is_cpu_busy {
             self.skip -= 1;
             return None;
         }
@@ -109,6 +140,11 @@ enum DelayOutcome {
     NoArrivals,
 }
 
+/// The least time between a pending commit and the next batch.
+const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+/// The same, if commits can be faster than that.
+const LATE_INTERVAL: Duration = Duration::from_millis(50);
+const WINDOW_BATCHES: u32 = 64;
 /// Maximum delay as a multiple of the last batch latency. Clients connected to another node need
 /// more than one latency to return.
 const DELAY_LATENCIES_MAX: u32 = 2;
@@ -213,6 +249,21 @@ mod tests {
             delay.record_delay(5, 5, 2 * LATENCY);
             delay.record_batch(10, 2, LATENCY);
         }
+    }
+
+    #[test]
+    fn batches_overlap_only_while_every_commit_is_slow() {
+        let mut delay = after(1, 0);
+        assert_eq!(
+            delay.overlap_after(),
+            BATCH_INTERVAL,
+            "nothing has committed"
+        );
+        delay.record_commit(LATENCY);
+        (0..WINDOW_BATCHES).for_each(|_| delay.record_commit(30 * LATENCY));
+        assert_eq!(delay.overlap_after(), LATE_INTERVAL);
+        (0..WINDOW_BATCHES).for_each(|_| delay.record_commit(30 * LATENCY));
+        assert_eq!(delay.overlap_after(), BATCH_INTERVAL);
     }
 
     #[test]

@@ -156,6 +156,23 @@ impl DatabaseSnapshot {
         read
     }
 
+    /// Reads consecutive pages from the main file at once. Returns the pages for which that has not
+    /// produced a verified image, and which [`Self::read`] must read.
+    #[must_use]
+    pub fn read_run(&self, first: PageNumber, images: &mut [u8]) -> Vec<PageNumber> {
+        let offset = first.offset(self.page_size);
+        // The file may be shorter. The hashes tell which pages have arrived.
+        let _ = self
+            .page_check
+            .disk_call(|| self.main.read_at(images, offset));
+        let pages = (first.number()..=u32::MAX).filter_map(PageNumber::new);
+        let pages = images.chunks(self.page_size.len()).zip(pages);
+        let unread = pages.filter(|(image, page)| {
+            self.is_in_wal(*page) || self.page_hash(*page) != Some(PageHash::of(*page, image))
+        });
+        unread.map(|(_, page)| page).collect()
+    }
+
     /// Returns the repair state of a page that [`Self::read`] reported as corrupt.
     #[must_use]
     pub fn repair_state(&self, page: PageNumber) -> RepairState {

@@ -7,6 +7,7 @@
 //! A committed transaction must not fail, so publishing, injection and checkpoints suspend the
 //! limit. A client therefore cannot crash a node by filling the heap.
 
+pub(crate) mod page_cache;
 mod pressure;
 
 use std::cell::Cell;
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 
 use crate::resources::tenant::{ConnectionRole, Shortage, Tenant};
 use crate::vfs::ffi;
+use page_cache::{PAGE_CACHE, PageKey};
 use pressure::{Activity, Admission, Holding, Pressure};
 
 static BYTES_MAX: AtomicU64 = AtomicU64::new(0);
@@ -43,6 +45,8 @@ thread_local! {
 pub fn limit_heap(bytes_max: u64) {
     let exemptions = EXEMPTIONS.lock();
     BYTES_MAX.store(bytes_max, Relaxed);
+    // This fits above the level at which the cache is emptied.
+    PAGE_CACHE.limit(bytes_max / 4);
     if *exemptions == 0 {
         ffi::set_heap_limit(bytes_max);
     }
@@ -68,6 +72,18 @@ pub fn is_heap_pinned() -> bool {
 
 fn is_scarce(bytes: u64) -> bool {
     heap_bytes_max().is_some_and(|bytes_max| bytes > pressure::threshold(bytes_max))
+}
+
+/// Whether the heap can lend `bytes` to a cache or a buffer, and still be far from scarce.
+fn can_spare(bytes: u64) -> bool {
+    heap_bytes_max().is_some_and(|bytes_max| heap_bytes() + bytes <= bytes_max / 2)
+}
+
+/// Keeps a verified page for other readers, if the heap can spare it.
+pub(crate) fn cache_page(key: PageKey, image: &[u8]) {
+    if can_spare(0) {
+        PAGE_CACHE.insert(key, image);
+    }
 }
 
 /// The index of an account. Each allocation stores it, so that any thread can free the allocation.
@@ -120,6 +136,7 @@ impl AccountId {
         if !is_scarce(total) {
             return true;
         }
+        PAGE_CACHE.clear();
         let is_evicted = || is_running && account.is_evicted.load(Relaxed);
         let held = account.bytes.load(Relaxed);
         let reviewed = account.reviewed_bytes.fetch_min(held, Relaxed);
@@ -362,6 +379,12 @@ impl HeapCharge {
     /// Takes memory for the server that it can do without. Returns `None` if the heap is scarce.
     pub(crate) fn if_plentiful(bytes: u64) -> Option<Self> {
         (!is_scarce(heap_bytes() + bytes)).then(|| Self::of_server(bytes))
+    }
+
+    /// Takes memory for a buffer that only saves time, if the heap can spare it.
+    #[must_use]
+    pub fn if_spare(bytes: u64) -> Option<Self> {
+        can_spare(bytes).then(|| Self::of_server(bytes))
     }
 
     fn of_server(bytes: u64) -> Self {

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use crate::resources::heap::HeapCharge;
 use crate::resources::spill::{on_disk, unlinked_file};
 
 /// The data of one large transaction: bytes that are appended, and occasionally overwritten or read
@@ -20,6 +21,8 @@ pub struct SpooledBytes {
     spooled: u64,
     /// The remaining bytes.
     tail: Vec<u8>,
+    /// See [`Self::borrow_heap`].
+    borrowed: Option<HeapCharge>,
 }
 
 impl SpooledBytes {
@@ -38,6 +41,15 @@ impl SpooledBytes {
     pub const fn with_disk_reserve(mut self, bytes: u64) -> Self {
         self.disk_reserve_bytes = bytes;
         self
+    }
+
+    /// Keeps the first `bytes` in memory, if SQLite's heap can spare them.
+    pub fn borrow_heap(&mut self, bytes: u64) {
+        self.borrowed = HeapCharge::if_spare(bytes);
+        if let (Some(_), Ok(bytes)) = (&self.borrowed, usize::try_from(bytes)) {
+            self.memory_bytes_max = bytes;
+            self.tail.reserve_exact(bytes);
+        }
     }
 
     /// An empty sequence with the same path and memory.

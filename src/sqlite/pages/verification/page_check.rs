@@ -20,7 +20,7 @@ use std::io::{self, Seek as _};
 use std::os::unix::fs::{FileExt, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use wallaby_wal::format::{FRAME_HEADER_BYTES, WAL_HEADER_BYTES, frame_bytes, frame_offset};
@@ -28,6 +28,8 @@ use wallaby_wal::{PageHash, PageNumber, PageSize};
 
 use crate::disk::calls::{DiskCalls, DiskTarget};
 use crate::error::Error;
+use crate::resources::heap::cache_page;
+use crate::resources::heap::page_cache::{PAGE_CACHE, PageKey};
 use crate::startup::start_lock::MainFile;
 use crate::verification::corruption::{CorruptPage, PageLocation, RepairState};
 use crate::verification::hash_table::HashTable;
@@ -35,6 +37,10 @@ use crate::verification::page_hashes::PageHashes;
 
 /// The expected page hashes of one database, and the locations known to be corrupt.
 pub struct PageCheck {
+    /// Tells this database from all others that the process has opened.
+    pub(crate) id: u64,
+    /// Whether a page of this database was offered to the [`PAGE_CACHE`].
+    has_cached: AtomicBool,
     main_path: PathBuf,
     page_size: PageSize,
     expected: RwLock<Expected>,
@@ -85,7 +91,10 @@ impl PageCheck {
     /// recorded in the [`DiskCalls`] of the calling thread.
     #[must_use]
     pub fn new(main_path: PathBuf, hashes: &PageHashes, on_corruption: CorruptionCallback) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
+            has_cached: AtomicBool::new(false),
             main_path,
             page_size: hashes.page_size(),
             expected: RwLock::new(Expected {
@@ -500,6 +509,24 @@ impl PageCheck {
         }
     }
 
+    /// The key under which the current content of a location is cached.
+    pub(crate) fn cache_key(&self, location: PageLocation) -> Option<PageKey> {
+        Some(PageKey::new(self.id, self.expected_hash(location)?))
+    }
+
+    /// Shares an image that has passed [`Self::verify`] with the other readers.
+    pub(crate) fn cache(&self, key: PageKey, image: &[u8]) {
+        self.has_cached.store(true, Ordering::Relaxed);
+        cache_page(key, image);
+    }
+
+    /// Removes the pages of this database from the cache that the readers share.
+    pub fn forget_cached(&self) {
+        if self.has_cached.swap(false, Ordering::Relaxed) {
+            PAGE_CACHE.remove_database(self.id);
+        }
+    }
+
     /// Performs a checkpoint's write to the main file and updates the expected hashes.
     pub(crate) fn write_main<T>(
         &self,
@@ -662,6 +689,12 @@ fn copy_durably(mut file: &File, temporary: &Path, path: &Path) -> io::Result<()
     copy.sync_all()?;
     std::fs::rename(temporary, path)?;
     File::open(path.with_file_name("."))?.sync_all()
+}
+
+impl Drop for PageCheck {
+    fn drop(&mut self) {
+        self.forget_cached();
+    }
 }
 
 impl fmt::Debug for PageCheck {

@@ -16,10 +16,12 @@ use crate::commit::gate::Gate;
 use crate::disk::calls::{DiskTarget, disk_call};
 use crate::error::FullReason;
 use crate::read::snapshot::Source;
+use crate::resources::heap::page_cache::PAGE_CACHE;
 use crate::verification::corruption::{CorruptPage, PageLocation};
 use crate::verification::page_check::PageCheck;
 use crate::verification::page_hashes::PageHashes;
 use crate::vfs::ffi::{self, Lock, ResultCode};
+use crate::vfs::read_ahead::{self, FileId};
 
 /// The minimum amount of WAL space that is preallocated at once.
 const RESERVE_BYTES: u64 = 1024 * 1024;
@@ -127,9 +129,8 @@ impl Shim {
         }
     }
 
-    /// Reads all or part of a page and verifies the whole page. Retries once before reporting the
-    /// page as corrupt.
-    pub(crate) fn read_verified(
+    /// Handles xRead for all or part of a page, which is verified as a whole.
+    pub(crate) fn read(
         &self,
         file: ffi::File,
         location: PageLocation,
@@ -138,20 +139,50 @@ impl Shim {
     ) -> Result<(), ResultCode> {
         let page_check = self.page_check.get().ok_or(ResultCode::IOERR_READ)?;
         let size = page_check.page_size().len();
+        let within = match location {
+            PageLocation::Main(_) => usize::try_from(offset % size as u64).expect("within a page"),
+            PageLocation::Frame { .. } => 0,
+        };
+        // The owner reads for checkpoints, which would only displace the pages of queries.
+        let key = page_check.cache_key(location).filter(|_| !self.is_writer());
+        if key.is_some_and(|key| PAGE_CACHE.read(key, within, bytes)) {
+            return Ok(());
+        }
+        let offset = offset - within as u64;
+        let read_page = |image: &mut [u8]| {
+            let id = FileId {
+                database: page_check.id,
+                is_wal: matches!(location, PageLocation::Frame { .. }),
+            };
+            let is_read = key.is_some()
+                && read_ahead::read(id, file, offset, image)
+                && page_check.verify(location, Some(image)).is_ok();
+            if !is_read {
+                self.read_verified(file, location, offset, image)?;
+            }
+            key.inspect(|key| page_check.cache(*key, image));
+            Ok(())
+        };
+        if bytes.len() == size {
+            return read_page(bytes);
+        }
+        let mut image = vec![0; size];
+        read_page(&mut image).map(|()| bytes.copy_from_slice(&image[within..][..bytes.len()]))
+    }
+
+    /// Reads a page from the file and verifies it. Retries once before reporting it as corrupt.
+    pub(crate) fn read_verified(
+        &self,
+        file: ffi::File,
+        location: PageLocation,
+        offset: u64,
+        image: &mut [u8],
+    ) -> Result<(), ResultCode> {
+        let page_check = self.page_check.get().ok_or(ResultCode::IOERR_READ)?;
         let mut corruption = None;
         for _ in 0..2 {
-            let verified = if bytes.len() == size {
-                let read = file.read(bytes, offset);
-                page_check.verify(location, read.is_ok().then_some(&*bytes))
-            } else {
-                let within = usize::try_from(offset % size as u64).expect("less than a page");
-                let mut image = vec![0; size];
-                let read = file.read(&mut image, offset - within as u64);
-                let part = &image[within..within + bytes.len()];
-                bytes.copy_from_slice(part);
-                page_check.verify(location, read.is_ok().then_some(&image))
-            };
-            match verified {
+            let read = file.read(image, offset);
+            match page_check.verify(location, read.is_ok().then_some(&*image)) {
                 Ok(()) => return Ok(()),
                 Err(found) => corruption = Some(found),
             }

@@ -9,7 +9,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::failure::Failure;
 use crate::functions::{interrupted, over_limit};
-use crate::raw::{TextMatch, Wildcards};
+use crate::raw::{Compiled, TextMatch, Wildcards};
 
 /// SQLite's limit.
 const PATTERN_BYTES_MAX: usize = 50_000;
@@ -70,7 +70,7 @@ fn function(
         bytes_unchecked = 0;
         (!is_interrupted()).then_some(()).ok_or_else(interrupted)
     };
-    let matcher = move |texts: &[Option<&[u8]>]| {
+    let matcher = move |texts: &[Option<&[u8]>], _: &mut Compiled| {
         if texts[0].is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
             return Err(over_limit("LIKE or GLOB pattern too complex".to_owned()));
         }

@@ -41,6 +41,10 @@ impl Default for Limits {
     }
 }
 
+/// SQLite's default page cache.
+pub(crate) const USUAL_CACHE_KIB: u64 = 2000;
+pub(crate) const LARGE_CACHE_KIB_MAX: u64 = 64 << 10;
+
 impl Limits {
     /// Applies the limits that SQLite enforces itself. `SQLITE_LIMIT_ATTACHED` is unchanged,
     /// because VACUUM needs it and the authorizer denies ATTACH.

@@ -15,9 +15,10 @@ use crate::functions;
 use crate::functions::builtins;
 use crate::functions::extensions::Extensions;
 use crate::guard::authorizer::Guard;
-use crate::guard::limits::Limits;
+use crate::guard::limits::{Limits, USUAL_CACHE_KIB};
 use crate::guard::value_limit::VALUE_BYTES_MAX;
 use crate::guard::watchdog;
+use crate::raw;
 use wallaby_pages::Error;
 
 /// The approximate number of VDBE instructions between calls of the progress handler.
@@ -107,6 +108,13 @@ pub(crate) fn configure(
     connection.execute_batch("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0;")?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;")?;
     connection.execute_batch("PRAGMA synchronous = OFF;")?;
+    // Checking an upload looks each row up in each index. No account limits this connection, so
+    // further loads get the usual cache once a quarter of the heap is in use.
+    let heap_bytes_max = wallaby_pages::heap_bytes_max().unwrap_or(0);
+    if origin == Origin::Received && wallaby_pages::heap_bytes() < heap_bytes_max / 4 {
+        connection.execute_batch(&format!("PRAGMA cache_size = -{USUAL_CACHE_KIB}"))?;
+        raw::enlarge_page_cache(&connection);
+    }
     Ok(connection)
 }
 

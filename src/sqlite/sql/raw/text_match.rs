@@ -3,6 +3,7 @@
 //! SQLite turns `name LIKE 'a%'` into a range of an index only for a function with a flag that its
 //! API cannot set. `pages/sqlite.c` does that.
 
+use std::any::Any;
 use std::ffi::{CStr, c_char, c_int, c_void};
 
 use rusqlite::{Connection, ffi};
@@ -12,7 +13,12 @@ use super::{bytes_of, call_function, last_failure};
 use crate::failure::Failure;
 
 /// Takes the pattern, the text, and the escape character if the call has one. NULL is `None`.
-pub(crate) type Matcher = Box<dyn FnMut(&[Option<&[u8]>]) -> Result<Option<bool>, Failure> + Send>;
+pub(crate) type Matcher =
+    Box<dyn FnMut(&[Option<&[u8]>], &mut Compiled) -> Result<Option<bool>, Failure> + Send>;
+
+/// What a matcher derives from a pattern. SQLite keeps it while the pattern is constant, and at
+/// most until the statement ends.
+pub(crate) type Compiled = Option<Box<dyn Any + Send>>;
 
 /// A function that compares a text with a pattern.
 pub(crate) struct TextMatch {
@@ -75,7 +81,7 @@ impl TextMatch {
                 Some(call),
                 None,
                 None,
-                Some(release),
+                Some(release::<State>),
             );
             if code != ffi::SQLITE_OK {
                 return Err(last_failure(database, code));
@@ -101,10 +107,10 @@ impl TextMatch {
     }
 }
 
-unsafe extern "C" fn release(state: *mut c_void) {
+unsafe extern "C" fn release<T>(boxed: *mut c_void) {
     catch_callback_panic((), || {
-        // SAFETY: the pointer came from `Box::into_raw` in `install`; SQLite calls this once.
-        drop(unsafe { Box::from_raw(state.cast::<State>()) });
+        // SAFETY: the pointer came from `Box::into_raw` for a `T`; SQLite calls this once.
+        drop(unsafe { Box::from_raw(boxed.cast::<T>()) });
     });
 }
 
@@ -114,7 +120,8 @@ unsafe extern "C" fn call(
     arguments: *mut *mut ffi::sqlite3_value,
 ) {
     // SAFETY: SQLite passes the registered state and `count` values, which are valid during this
-    // call. A matcher runs no SQL, so the call is not reentrant.
+    // call. A matcher runs no SQL, so the call is not reentrant. Only this function sets the
+    // auxiliary data of its calls.
     unsafe {
         call_function(context, || {
             let state = &mut *ffi::sqlite3_user_data(context).cast::<State>();
@@ -126,8 +133,15 @@ unsafe extern "C" fn call(
                 *text =
                     (!start.is_null()).then(|| bytes_of(start, ffi::sqlite3_value_bytes(value)));
             }
-            if let Some(is_match) = (state.matcher)(&texts[..arguments.len()])? {
+            let mut new = None;
+            let kept = ffi::sqlite3_get_auxdata(context, 0).cast::<Compiled>();
+            let compiled = kept.as_mut().unwrap_or(&mut new);
+            if let Some(is_match) = (state.matcher)(&texts[..arguments.len()], compiled)? {
                 ffi::sqlite3_result_int(context, is_match.into());
+            }
+            if new.is_some() {
+                let new = Box::into_raw(Box::new(new)).cast();
+                ffi::sqlite3_set_auxdata(context, 0, new, Some(release::<Compiled>));
             }
             Ok(())
         });

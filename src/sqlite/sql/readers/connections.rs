@@ -44,6 +44,11 @@ impl Connections {
         }
     }
 
+    /// Whether the idle connection that would be taken next has a property.
+    pub(super) fn is_next(&self, property: impl FnOnce(&Reader) -> bool) -> bool {
+        self.idle.lock().back().is_some_and(property)
+    }
+
     /// Keeps a connection for another request, unless it would show that request a stale snapshot
     /// or slow it down. Closes the least recently used ones if there are too many.
     pub(crate) fn put_back(&self, mut reader: Reader) {

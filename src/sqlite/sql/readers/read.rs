@@ -132,6 +132,14 @@ impl Readers {
             .run(program.statements(), &source.connections, read)
     }
 
+    /// Returns whether the program is known to be read-only without [`Self::classify`], because
+    /// its texts have recently run as queries.
+    #[must_use]
+    pub fn is_known_query(&self, program: &Program) -> bool {
+        let connections = &self.source.connections;
+        connections.is_next(|reader| reader.has_queries(program))
+    }
+
     /// Calls `done` on a pool thread with whether all statements are known to be read-only
     /// (`sqlite3_stmt_readonly`). A statement that does not compile locally counts as a write.
     ///

@@ -8,6 +8,7 @@ use rusqlite::{Connection, TransactionState};
 
 use crate::guard::authorizer::{Guard, Mode};
 use crate::guard::cancellation::CancelToken;
+use crate::guard::limits::USUAL_CACHE_KIB;
 use crate::guard::watchdog::ThreadRole;
 use crate::program::{Program, RqliteProgram};
 use crate::raw::{self, Prepared};
@@ -52,7 +53,7 @@ impl Reader {
     ) -> Result<Self, SetupError> {
         let mut connection = read_only::connect(&options.path, page_check)?;
         let guard = Guard::new(Arc::clone(shutdown));
-        let cache_kib = PAGE_CACHE_KIB.min(options.limits.cache_bytes_max >> 10);
+        let cache_kib = USUAL_CACHE_KIB.min(options.limits.cache_bytes_max as u64 >> 10);
         let pragma = format!("PRAGMA cache_size=-{cache_kib}");
         // This parses the schema, which is part of the connection's memory.
         guard.heap.charge(|| {
@@ -270,6 +271,12 @@ impl Reader {
         is_read_only
     }
 
+    /// Returns whether each text of a request is a query that this connection has compiled.
+    pub(crate) fn has_queries(&self, request: &Program) -> bool {
+        let cache = &self.executor.cache;
+        request.statements().all(|text| cache.has_query(&text.sql))
+    }
+
     /// Returns whether neither a transaction nor a suspended query is open. Either would show a
     /// stale snapshot to all later queries.
     pub(crate) fn is_autocommit(&self) -> bool {
@@ -330,5 +337,3 @@ impl Reader {
 
 /// A schema that changes by less does not matter, and measuring costs less than reading this much.
 const MEASURE_AFTER_BYTES: u64 = 256 << 10;
-/// SQLite's default.
-const PAGE_CACHE_KIB: usize = 2000;

@@ -4,6 +4,7 @@
 //! share of the heap, and fewer queries run at a time as it approaches that size.
 
 use rusqlite::{Connection, ffi};
+use wallaby_pages::HeapAccount;
 
 use crate::failure::Failure;
 use crate::raw;
@@ -32,14 +33,36 @@ pub fn schema_bytes_max() -> u64 {
 
 /// Fails if the schema of `connection` is too large.
 pub(crate) fn check(connection: &Connection) -> Result<(), SchemaTooLarge> {
-    // SQLite parses the schema when a statement first needs it.
-    let parsed = prepare(connection, "SELECT 0 FROM sqlite_schema");
-    let lacks_memory = parsed.is_err_and(|failure| failure.code == ffi::SQLITE_NOMEM);
-    if lacks_memory || raw::schema_bytes(connection) > schema_bytes_max() {
-        Err(SchemaTooLarge)
-    } else {
-        Ok(())
+    parse(connection)?;
+    measure(connection)
+}
+
+/// Like [`check`], for a connection whose memory is charged to `heap`. Measuring takes a pass over
+/// the schema, which is needless while all that memory is far below the limit.
+pub(crate) fn check_within(
+    connection: &Connection,
+    heap: &HeapAccount,
+) -> Result<(), SchemaTooLarge> {
+    parse(connection)?;
+    match heap.bytes().checked_sub(raw::page_cache_bytes(connection)) {
+        Some(bytes) if bytes < schema_bytes_max() / 2 => Ok(()),
+        _ => measure(connection),
     }
+}
+
+fn parse(connection: &Connection) -> Result<(), SchemaTooLarge> {
+    // SQLite parses the schema when a statement first needs it.
+    match prepare(connection, "SELECT 0 FROM sqlite_schema") {
+        Err(failure) if failure.code == ffi::SQLITE_NOMEM => Err(SchemaTooLarge),
+        _ => Ok(()),
+    }
+}
+
+fn measure(connection: &Connection) -> Result<(), SchemaTooLarge> {
+    if raw::schema_bytes(connection) > schema_bytes_max() {
+        return Err(SchemaTooLarge);
+    }
+    Ok(())
 }
 
 /// The copies of the writer, two queries and the idle transactions then take half of the heap.

@@ -10,25 +10,30 @@ use crate::text::tokens::{Token, Tokens};
 /// The name of each shadow table in lower case, with the name of its virtual table. FTS3 creates
 /// one of its tables on demand, so a name may not exist yet.
 #[derive(Debug, Default, Eq, PartialEq)]
-pub(crate) struct ShadowTables(BTreeMap<String, String>);
+pub(crate) struct ShadowTables {
+    owners: BTreeMap<String, String>,
+    /// Whether the module of a virtual table is not built in, and so may claim any new table.
+    pub(crate) has_extension: bool,
+}
 
 impl ShadowTables {
     /// Adds the table `name` of the virtual table `owner`.
     pub(crate) fn insert(&mut self, name: &str, owner: &str) {
-        self.0.insert(name.to_ascii_lowercase(), owner.to_owned());
+        self.owners
+            .insert(name.to_ascii_lowercase(), owner.to_owned());
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.owners.is_empty()
     }
 
     /// The virtual table that stores its data in the table `name`, if any.
     pub(crate) fn owner(&self, name: &[u8]) -> Option<&str> {
-        if self.0.is_empty() {
+        if self.owners.is_empty() {
             return None;
         }
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
-        self.0.get(&name).map(String::as_str)
+        self.owners.get(&name).map(String::as_str)
     }
 }
 

@@ -49,6 +49,9 @@ enum Undo {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum MayAbort {
     Never,
+    /// Not even a conflict that is resolved with ROLLBACK may, in a request of rqlite's API. That
+    /// rolls back the client's transaction after any failure, so ABORT has the same result.
+    NotForConflicts,
     /// For writes that start before this time, which bounds the work that runs again.
     Until(Instant),
     /// Any failure rolls back the transaction anyway.
@@ -84,6 +87,9 @@ pub(super) fn run(
         scope,
     };
     run.bind()?;
+    if matches!(run.executor.may_abort, MayAbort::NotForConflicts) && !scope.rows.is_session() {
+        run.prepared.demote_rollback();
+    }
     let undo = run.choose_undo(rows);
     if undo == Undo::Savepoint {
         let opened = run.executor.control.open_savepoint();
@@ -131,11 +137,8 @@ impl Run<'_> {
         text.is_ok_and(|text| Prepared::new(self.connection, &text, 0).is_ok())
     }
 
-    /// Whether the statement changes rows without calling a function, and so rarely fails.
-    fn only_copies(&self) -> bool {
-        self.single.keyword.may_change_rows()
-            && !self.executor.was_read
-            && self.single.value_limit == ValueLimit::Copying
+    fn changes_rows(&self) -> bool {
+        self.single.keyword.may_change_rows() && !self.executor.was_read
     }
 
     fn checks_foreign_keys(&self) -> bool {
@@ -144,7 +147,7 @@ impl Run<'_> {
 
     fn may_abort(&self) -> bool {
         match self.executor.may_abort {
-            MayAbort::Never => false,
+            MayAbort::Never | MayAbort::NotForConflicts => false,
             // After an abort, a session continues in another batch, without its temporary objects.
             MayAbort::Until(end) => {
                 !self.executor.guard.has_used_temp.load(Ordering::Relaxed) && Instant::now() < end
@@ -160,11 +163,12 @@ impl Run<'_> {
         }
         // SQLite has completed the write by the time its rows turn out to be too large.
         let returns_rows = rows != RowFormat::Discarded && !self.scope.is_transaction;
-        if !self.only_copies() || returns_rows {
+        if !self.changes_rows() || returns_rows {
             Undo::Savepoint
         } else if self.single.is_protected {
             Undo::Transaction
-        } else if self.may_abort() {
+        } else if self.single.value_limit == ValueLimit::Copying && self.may_abort() {
+            // Without a function, it rarely fails.
             Undo::Batch
         } else {
             Undo::Savepoint

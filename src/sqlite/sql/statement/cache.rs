@@ -61,6 +61,14 @@ impl StatementCache {
         self.younger.contains_key(sql) || self.older.contains_key(sql)
     }
 
+    /// Returns whether `sql` is cached, and is a query.
+    pub(crate) fn has_query(&self, sql: &str) -> bool {
+        let entry = self.younger.get(sql).or_else(|| self.older.get(sql));
+        entry.is_some_and(|entry| {
+            matches!(entry.keyword, Keyword::With | Keyword::Other) && entry.prepared.is_read_only()
+        })
+    }
+
     /// Removes a statement from the cache for execution.
     pub(crate) fn take(&mut self, sql: &str) -> Option<(String, Entry)> {
         let mut found = self.younger.remove_entry(sql);
@@ -72,7 +80,10 @@ impl StatementCache {
 
     /// Caches a statement, which must have been reset.
     pub(crate) fn put(&mut self, sql: String, mut entry: Entry) {
-        if sql.len() > TEXT_BYTES_MAX || entry.prepared.memory_bytes() > self.generation_bytes_max {
+        if sql.len() > TEXT_BYTES_MAX
+            || entry.prepared.is_demoted()
+            || entry.prepared.memory_bytes() > self.generation_bytes_max
+        {
             return;
         }
         if self.younger.len() >= GENERATION_STATEMENTS_MAX

@@ -4,7 +4,8 @@ use std::sync::atomic::Ordering;
 
 use rusqlite::{Connection, ffi};
 
-use super::{Executor, Scope, SubStatement, schema_check};
+use super::schema_check::{self, SchemaCheck};
+use super::{Executor, Scope, SubStatement};
 use crate::failure::{Failure, NO_SPACE};
 use crate::guard::authorizer::Mode;
 use crate::raw::Prepared;
@@ -32,7 +33,7 @@ impl Executor {
         self.may_abort = super::MayAbort::Never;
         self.guard.set_mode(Mode::Server);
         self.protection.begin();
-        self.schema_check.is_due = false;
+        self.schema_check = SchemaCheck::default();
         let configure = || self.tracker.configure(connection, &mut self.cache);
         self.guard.reading_schema(configure)
     }
@@ -110,20 +111,28 @@ impl Executor {
         let is_create = is_verb("CREATE");
         let is_checked = text.1.kind != RequestKind::Query && (is_create || is_verb("ALTER"));
         self.guard.protection.lock().check_definition(&sql)?;
+        let is_temporary = |token: Token<'_>| token.is_word("TEMP") || token.is_word("TEMPORARY");
+        if !is_create {
+            self.schema_check.forget_refusals();
+        } else if !Tokens::new(&sql).nth(1).is_some_and(is_temporary) {
+            let request = self.control.schema_log.request;
+            self.schema_check.admit_growth(request)?;
+        }
         let counters = self.counters.current();
+        let last = (is_checked && is_create).then(|| schema_check::last_definition(connection));
         if is_checked {
             self.control.open_savepoint()?;
         }
         let result = self.run_captured(connection, prepared, single, text, space);
-        self.protection.note_definition(single.keyword);
+        self.protection.note_definition(single.keyword, is_create);
         let has_changed =
             result.is_ok() && (before.is_none() || self.schema_version(connection) != before);
         self.schema_check.is_due |= has_changed && !is_create;
         if is_checked && !connection.is_autocommit() {
             let mut checked = Ok(());
             if has_changed {
-                checked = schema_check::check_lengths(connection, &self.limits)
-                    .and_then(|()| check_growth(connection, &sql));
+                checked = schema_check::check_lengths(connection, &self.limits, last.flatten())
+                    .and_then(|()| self.check_growth(connection, &sql));
             }
             if single.keyword == Keyword::DefineVirtual {
                 checked = checked.and_then(|()| self.control.sync_virtual_tables());
@@ -146,6 +155,17 @@ impl Executor {
             self.control.schema_log.record(&sql);
         }
         result
+    }
+
+    /// Checks the main schema after `sql`, which is a CREATE or an ALTER.
+    fn check_growth(&mut self, connection: &Connection, sql: &str) -> Result<(), Failure> {
+        let request = self.control.schema_log.request;
+        let checked = schema_size::check_within(connection, &self.guard.heap);
+        checked.inspect_err(|_| self.schema_check.note_refusal(request))?;
+        if self.protection.lacks_shadows(&self.guard) {
+            return Ok(());
+        }
+        shadow_dependents::check_after(connection, "main", sql)
     }
 
     /// SQLite's schema cookie, or `None` if it cannot be read.
@@ -194,10 +214,4 @@ impl Executor {
             failure
         })
     }
-}
-
-/// Checks the main schema after `sql`, which is a CREATE or an ALTER.
-fn check_growth(connection: &Connection, sql: &str) -> Result<(), Failure> {
-    schema_size::check(connection)?;
-    shadow_dependents::check_after(connection, "main", sql)
 }

@@ -1,7 +1,8 @@
 //! Binds request parameters to a statement, following rqlite's rules.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::CString;
+use std::convert::Infallible;
+use std::fmt::Display;
 
 use rusqlite::ffi;
 
@@ -59,44 +60,73 @@ impl Statement {
                 return Err(SurplusValue::Repeated(name.to_owned()));
             }
         }
-        // The parameters of the earlier statements, and the highest index and names of this one.
-        let (mut first, mut highest, mut names) = (0_usize, 0_usize, HashSet::new());
-        let mut tokens = Tokens::new(&self.sql);
-        while names.len() < NAMES_MAX {
-            tokens.skip_blank();
-            let Some(length) = parameter_bytes(tokens.rest()) else {
-                match tokens.next() {
-                    Some(Token::Symbol(b';')) => {
-                        (first, highest, names) = (first + highest, 0, HashSet::new());
-                    }
-                    Some(_) => {}
-                    None => break,
+        let count = each_name(&self.sql, |parameter, position| {
+            let name = parameter.strip_prefix(PREFIXES);
+            if let Some(is_used) = name.and_then(|name| is_used.get_mut(name)) {
+                if values.get(position).is_some_and(|it| it.name.is_none()) {
+                    return Err(SurplusValue::Repeated(parameter.to_owned()));
                 }
-                continue;
-            };
-            let parameter = tokens.consume(length);
-            if let Some(digits) = parameter.strip_prefix('?') {
-                let index = digits.parse::<u32>().ok();
-                highest = index.map_or(highest + 1, |index| highest.max(index as usize));
-            } else if names.insert(parameter) {
-                let positional = values.get(first + highest).filter(|it| it.name.is_none());
-                highest += 1;
-                let name = parameter.strip_prefix(PREFIXES);
-                if let Some(is_used) = name.and_then(|name| is_used.get_mut(name)) {
-                    if positional.is_some() {
-                        return Err(SurplusValue::Repeated(parameter.to_owned()));
-                    }
-                    *is_used = true;
-                }
+                *is_used = true;
             }
-        }
-        let count = first + highest;
+            Ok(())
+        })?;
         let mut numbered = values.iter().zip(1..);
         numbered.try_for_each(|(value, position)| match value.name.as_deref() {
             Some(name) if !is_used[name] => Err(SurplusValue::Name(name.to_owned())),
             None if position > count => Err(SurplusValue::Position { position, count }),
             _ => Ok(()),
         })
+    }
+}
+
+/// Calls `each` once for each name in each statement of `sql`, such as `:a` or `?7`, with its
+/// prefix and its position in the text, from 0. Returns the number of positions.
+fn each_name<E>(sql: &str, mut each: impl FnMut(&str, usize) -> Result<(), E>) -> Result<usize, E> {
+    // The parameters of the earlier statements, and the highest index and names of this one.
+    let (mut first, mut highest, mut names) = (0_usize, 0_usize, HashSet::new());
+    let mut tokens = Tokens::new(sql);
+    while names.len() < NAMES_MAX {
+        tokens.skip_blank();
+        let Some(length) = parameter_bytes(tokens.rest()) else {
+            match tokens.next() {
+                Some(Token::Symbol(b';')) => {
+                    (first, highest, names) = (first + highest, 0, HashSet::new());
+                }
+                Some(_) => {}
+                None => break,
+            }
+            continue;
+        };
+        let parameter = tokens.consume(length);
+        if parameter == "?" {
+            highest += 1;
+        } else if names.insert(parameter) {
+            let number = parameter
+                .strip_prefix('?')
+                .and_then(|it| it.parse::<u32>().ok());
+            let index = number.map_or(highest + 1, |number| number as usize);
+            highest = highest.max(index);
+            each(parameter, first + index.saturating_sub(1))?;
+        }
+    }
+    Ok(first + highest)
+}
+
+/// The index of each named parameter of a statement. SQLite would search all names for each one.
+struct Names(HashMap<String, usize>);
+
+impl Names {
+    fn of(prepared: &Prepared) -> Self {
+        let (mut names, count) = (HashMap::new(), prepared.parameter_count());
+        let Ok(_) = each_name(&prepared.sql(), |name, position| {
+            names.extend((position < count).then(|| (name.to_owned(), position + 1)));
+            Ok::<(), Infallible>(())
+        });
+        Self(names)
+    }
+
+    fn index(&self, prefix: impl Display, name: &str) -> Option<usize> {
+        self.0.get(&format!("{prefix}{name}")).copied()
     }
 }
 
@@ -149,6 +179,7 @@ pub(crate) fn bind(
         return Ok(());
     }
     let mut is_bound = vec![false; count];
+    let mut names = None;
     let window = first..first.saturating_add(count);
     for (position, parameter) in parameters.iter().enumerate() {
         let Some(name) = &parameter.name else {
@@ -158,12 +189,9 @@ pub(crate) fn bind(
             }
             continue;
         };
+        let names = names.get_or_insert_with(|| Names::of(prepared));
         for prefix in PREFIXES {
-            // A name that contains a NUL cannot match any parameter.
-            let Ok(name) = CString::new(format!("{prefix}{name}")) else {
-                continue;
-            };
-            if let Some(index) = prepared.parameter_index(&name) {
+            if let Some(index) = names.index(prefix, name) {
                 prepared.bind(index, &parameter.value)?;
                 is_bound[index - 1] = true;
             }
@@ -191,6 +219,7 @@ pub(crate) fn bind_exactly(
 ) -> Result<(), Failure> {
     let count = prepared.parameter_count();
     let mut is_bound = vec![false; count];
+    let mut names = None;
     for (position, argument) in arguments.iter().enumerate() {
         let mut bind_at = |prepared: &mut Prepared, index: usize| {
             if std::mem::replace(&mut is_bound[index - 1], true) {
@@ -210,10 +239,10 @@ pub(crate) fn bind_exactly(
             bind_at(prepared, position + 1)?;
             continue;
         };
+        let names = names.get_or_insert_with(|| Names::of(prepared));
         let mut is_used = false;
         for prefix in ["", ":", "$", "@", "?"] {
-            let name = CString::new(format!("{prefix}{name}")).unwrap_or_default();
-            if let Some(index) = prepared.parameter_index(&name) {
+            if let Some(index) = names.index(prefix, name) {
                 bind_at(prepared, index)?;
                 is_used = true;
             }
@@ -232,4 +261,26 @@ pub(crate) fn bind_exactly(
     let name = name.unwrap_or_else(|| (position + 1).to_string());
     let message = format!("no value was given for parameter {name}");
     Err(Failure::new(ffi::SQLITE_RANGE, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::Connection;
+
+    use super::*;
+    use crate::schema::prepare;
+
+    #[test]
+    fn names_have_the_indexes_that_sqlite_gives_them() {
+        let connection = Connection::open_in_memory().unwrap();
+        for sql in [
+            "SELECT :a, ?, @a, :a, $b::c(d), ?9, :z, ?2",
+            "; /* :no */ SELECT ':no', \"x\" AS [:no], ?3, :\u{e4}, ?, :A -- :no\n, :a;",
+        ] {
+            let prepared = prepare(&connection, sql).unwrap();
+            let indexes = 1..=prepared.parameter_count();
+            let expected = indexes.filter_map(|it| Some((prepared.parameter_name(it)?, it)));
+            assert_eq!(Names::of(&prepared).0, expected.collect(), "{sql}");
+        }
+    }
 }

@@ -44,6 +44,8 @@ pub(super) struct ProtectionUpdater {
     version: Option<String>,
     read_version: Option<Prepared>,
     watches_temp: bool,
+    /// Whether the open transaction may have created, renamed or dropped a virtual table.
+    has_other_tables: bool,
     /// Names an object that [`shadow_dependents`] rejects, but that a mount has created.
     unsafe_object: Option<Failure>,
 }
@@ -68,11 +70,21 @@ impl ProtectionUpdater {
             self.forget();
         }
         self.due = Due::NextStatement;
+        self.has_other_tables = false;
     }
 
     /// Makes the next statement read the schema, whatever its cookie.
     pub(super) fn forget(&mut self) {
         self.version = None;
+    }
+
+    /// Whether the main schema is known to have no shadow tables, also after the last definition.
+    pub(super) fn lacks_shadows(&self, guard: &Guard) -> bool {
+        let main = &guard.protection.lock().main;
+        self.due == Due::EveryStatement
+            && !self.has_other_tables
+            && main.is_empty()
+            && !main.has_extension
     }
 
     /// Whether the temporary schema may have virtual tables.
@@ -81,8 +93,9 @@ impl ProtectionUpdater {
     }
 
     /// Notes that a statement may have changed a schema.
-    pub(super) fn note_definition(&mut self, keyword: Keyword) {
+    pub(super) fn note_definition(&mut self, keyword: Keyword, is_create: bool) {
         if self.due != Due::Never {
+            self.has_other_tables |= !is_create || keyword == Keyword::DefineVirtual;
             self.due = Due::EveryStatement;
             self.version = None;
             self.watches_temp |= keyword == Keyword::DefineVirtual;
@@ -101,7 +114,13 @@ impl ProtectionUpdater {
         }
         guard.set_mode(Mode::Server);
         let version = Some(self.read_version(connection)?);
-        let main = (version != self.version).then(|| shadow_tables(connection, "main"));
+        let is_new = version != self.version;
+        // Reading takes a pass over the schema, which a migration must not repeat for each CREATE.
+        let is_known = self.due == Due::EveryStatement
+            && !self.has_other_tables
+            && self.unsafe_object.is_none()
+            && !guard.protection.lock().main.has_extension;
+        let main = (is_new && !is_known).then(|| shadow_tables(connection, "main"));
         let main = main.transpose()?;
         // The writer's own definitions are checked one by one.
         if let Some(shadows) = &main
@@ -124,7 +143,7 @@ impl ProtectionUpdater {
             self.due = Due::NextTransaction;
         }
         let mut protection = guard.protection.lock();
-        let has_changed = main.is_some() || protection.temp != temp;
+        let has_changed = is_new || protection.temp != temp;
         protection.temp = temp;
         if let Some(main) = main {
             protection.main = main;

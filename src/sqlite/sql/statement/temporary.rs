@@ -49,12 +49,6 @@ fn set(dir: &Path) -> Result<(), TempDirectoryError> {
     Ok(connection.pragma_update(None, "temp_store_directory", dir)?)
 }
 
-/// Discards all temporary objects, which SQLite does when `temp_store` changes. Must not be called
-/// inside a transaction.
-pub(crate) fn discard_objects(connection: &Connection) -> rusqlite::Result<()> {
-    connection.execute_batch("PRAGMA temp_store=MEMORY; PRAGMA temp_store=FILE")
-}
-
 /// A temporary object whose loss would change the meaning of later statements.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Loss {

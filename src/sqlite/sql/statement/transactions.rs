@@ -44,7 +44,10 @@ impl Executor {
                 self.check_commit(connection)?;
                 self.transaction.commit(&mut self.control)
             }
-            _ => self.transaction.rollback(connection, control, counters),
+            _ => {
+                self.schema_check.forget_refusals();
+                self.transaction.rollback(connection, control, counters)
+            }
         }
     }
 
@@ -63,9 +66,11 @@ impl Executor {
             (None, SavepointAction::Open(name)) => {
                 self.transaction.open(control, Some(name), counters)
             }
-            (Some(level), SavepointAction::RollBackTo(_)) => self
-                .transaction
-                .rollback_to(connection, control, counters, level),
+            (Some(level), SavepointAction::RollBackTo(_)) => {
+                self.schema_check.forget_refusals();
+                self.transaction
+                    .rollback_to(connection, control, counters, level)
+            }
             (level, _) => {
                 let level = level.unwrap_or(0);
                 // Releasing the outermost savepoint is a COMMIT, unless a transaction encloses it.

@@ -13,8 +13,9 @@ use crate::guard::authorizer::Mode;
 use crate::guard::cancellation::{CancelToken, Transition};
 use crate::guard::run_time::time_limit_exceeded;
 use crate::program::{Program, RqliteProgram};
+use crate::raw;
 use crate::results::reply::{Outcome, Reply, StatementResult};
-use crate::statement::{parameters, temporary};
+use crate::statement::parameters;
 use crate::text::quotes::Quotes;
 use crate::text::tokens::{self, Keyword};
 use crate::values::Statement;
@@ -112,7 +113,7 @@ impl Writer {
         };
         self.distrust_schema();
         // After a failure, the next transaction discards the temporary objects of a script.
-        let _ = temporary::discard_objects(connection);
+        let _ = raw::discard_temporary(connection);
         let mut sql_commit = SqlCommit::Done;
         match attempt {
             Attempt::Committed(replies) => {

@@ -2,6 +2,7 @@
 
 use super::fixture::relaxed_options;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use wallaby_sql::{Limits, RequestKind, RqliteProgram, StatementResult, WriterOptions};
@@ -46,6 +47,45 @@ fn type_error_in_strict_table_keeps_no_row_of_its_statement() {
     let message = "cannot store TEXT value in INT column s.a";
     assert_eq!(results(&replies[1]), [failed(message)]);
     assert_eq!(fixture.committed("SELECT a FROM s"), [1, 2, 4]);
+}
+
+#[test]
+fn many_conflicts_that_roll_back_cause_few_reruns() {
+    let schema = "CREATE TABLE t(a UNIQUE, b NOT NULL ON CONFLICT ROLLBACK DEFAULT 0); \
+        CREATE TRIGGER sign AFTER INSERT ON t WHEN new.a < 0 \
+        BEGIN SELECT raise(ROLLBACK, 'negative'); END; CREATE VIRTUAL TABLE f USING fts5(a)";
+    let texts = Vec::from_iter((1..=100).flat_map(|number| {
+        let own = 1000 + number;
+        let conflict = match number % 5 {
+            0 => format!("INSERT OR ROLLBACK INTO t(a) VALUES ({own}), ({number})"),
+            1 => format!("INSERT INTO t VALUES ({own}, 0), (0, NULL)"),
+            2 => format!("INSERT INTO t(a) VALUES ({own}), (-1)"),
+            3 => format!("INSERT OR ROLLBACK INTO f(rowid) VALUES ({own}), ({own})"),
+            _ => {
+                format!("BEGIN; INSERT INTO t(a) VALUES ({own}); INSERT INTO t(a) VALUES (-1); END")
+            }
+        };
+        [format!("INSERT INTO t(a) VALUES ({number})"), conflict]
+    }));
+    let oracle = rusqlite::Connection::open_in_memory().unwrap();
+    oracle.execute_batch(schema).unwrap();
+    let mut fixture = Fixture::plain(schema);
+    let rollbacks = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&rollbacks);
+    let count = move || _ = counted.fetch_add(1, Ordering::Relaxed);
+    fixture.connection.rollback_hook(Some(count)).unwrap();
+
+    let replies = fixture.run(&[execute(&Vec::from_iter(texts.iter().map(String::as_str)))]);
+    assert_eq!(results(&replies[0]).len(), texts.len());
+    for (text, result) in texts.iter().zip(results(&replies[0])) {
+        match oracle.execute_batch(text) {
+            Ok(()) => assert_eq!(result, written(oracle.last_insert_rowid(), 1), "{text}"),
+            Err(error) => assert_eq!(result, failed(&error.to_string()), "{text}"),
+        }
+    }
+    let all = "SELECT a FROM t UNION ALL SELECT rowid FROM f";
+    assert_eq!(fixture.committed(all), Vec::from_iter(1..=100));
+    assert_eq!(rollbacks.load(Ordering::Relaxed), 2);
 }
 
 #[test]

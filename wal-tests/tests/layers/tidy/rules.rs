@@ -52,6 +52,7 @@ const FILES_WITH_UNSAFE: [&str; 17] = [
     "src/sqlite/sql/raw/full_text.rs",
     "src/sqlite/sql/raw/table_function.rs",
     "src/sqlite/sql/raw/text_match.rs",
+    "src/sqlite/sql/raw/wrapped_function.rs",
 ];
 
 /// The items of rustix that exist on Linux and macOS, and behave alike there. Compiling for macOS

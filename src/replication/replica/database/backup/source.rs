@@ -1,7 +1,7 @@
 //! The SQLite file from which a backup is made: a temporary copy, or else a pinned snapshot.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, BufReader, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +88,8 @@ impl Source {
             }
             (_, Some(image)) => image.each_run(|run, _| out.write_all(run)),
             (_, None) => {
-                if io::copy(&mut File::open(path)?, out)? == self.bytes {
+                let mut file = BufReader::with_capacity(RUN_BYTES, File::open(path)?);
+                if io::copy(&mut file, out)? == self.bytes {
                     Ok(())
                 } else {
                     Err(io::ErrorKind::UnexpectedEof.into())
