@@ -302,7 +302,7 @@ fn schema_is_bounded_and_queries_succeed_at_its_limit() {
     ]);
     let body = texts.to_string();
     let response = client().post(address, "/db/execute", "application/json", body.as_bytes());
-    let response: serde_json::Value = serde_json::from_str(&response.unwrap().body).unwrap();
+    let response: Value = serde_json::from_str(&response.unwrap().body).unwrap();
     let results = response["results"].as_array().unwrap().iter();
     let rejected = Vec::from_iter(results.map(|result| is_rejected(result.to_string())));
     assert_eq!(rejected, [true, false, true, true, true, false, false]);

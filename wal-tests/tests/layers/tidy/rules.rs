@@ -34,7 +34,7 @@ const REPLICA_LAYERS: [&str; 22] = [
 /// The largest allowed number of modules in a dependency cycle.
 const CYCLE_MODULES_MAX: usize = 4;
 
-const FILES_WITH_UNSAFE: [&str; 17] = [
+const FILES_WITH_UNSAFE: [&str; 18] = [
     "src/cli/allocator.rs",
     "src/sqlite/pages/vfs/ffi.rs",
     "src/sqlite/pages/vfs/temporary_file.rs",
