@@ -108,11 +108,12 @@ fn fixture() -> Fixture {
         Connection::open_with_flags_and_vfs(directory.path().join("db"), flags, "faulty").unwrap();
     connection
         .execute_batch(
-            "PRAGMA journal_mode=WAL; PRAGMA cache_size=10; PRAGMA synchronous=FULL;
+            "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL;
              CREATE TABLE t (id INTEGER PRIMARY KEY, data);",
         )
         .unwrap();
     let writer = Writer::new(&connection, &relaxed_options()).unwrap();
+    connection.execute_batch("PRAGMA cache_size=10").unwrap();
     Fixture {
         writer,
         connection,
