@@ -9,7 +9,9 @@ use wal_tests::marked;
 use wal_tests::scratch;
 
 /// Long timeouts, because the machine may be busy and elections are not under test.
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 9] = [
+    // The caches of pages grow with this limit.
+    "-memory-limit=512MiB",
     "-entry-bytes",
     "131072",
     "-spool-bytes",
@@ -58,7 +60,7 @@ fn large_load_uses_bounded_memory() {
         let found = client.query(cluster.address(node), "linearizable", count);
         assert_eq!(found.unwrap(), [[rows.clone()]]);
         let grown = memory(node).saturating_sub(before);
-        // 64 MiB is the log cache, whatever the size of the load. Only the page hashes and the
+        // 64 MiB is for caches, whatever the size of the load. Only the page hashes and the
         // pages' WAL offsets grow with the database.
         let allowed = (64 + 48 + mib / 64) << 10;
         assert!(grown < allowed, "{grown} KiB on node {node}");
