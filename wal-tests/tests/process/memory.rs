@@ -17,9 +17,10 @@ use wal_tests::{process, scratch};
 
 const MIB: u64 = 1 << 20;
 
-/// What an idle node may hold after reads, and after writes have also filled the log's cache.
+/// What an idle node may hold after reads, and after writes have also filled the caches of the log
+/// and of the writer. The writer's has 25 MiB under the memory limit of [`pair`].
 const AFTER_READS_BYTES_MAX: u64 = 32 * MIB;
-const AFTER_WRITES_BYTES_MAX: u64 = 64 * MIB;
+const AFTER_WRITES_BYTES_MAX: u64 = (64 + 25) * MIB;
 
 /// Large requests must not cause an election on a busy machine.
 const PATIENT: [&str; 2] = ["-raft-election-timeout", "5s"];
@@ -72,7 +73,8 @@ fn wait_until_below(cluster: &mut ProcessCluster, bytes_max: u64) {
 
 /// Returns a cluster of two nodes, and the addresses of its leader and its follower.
 fn pair() -> (ProcessCluster, [String; 2]) {
-    let mut cluster = ProcessCluster::start(2, &Formation::Join, &PATIENT);
+    let flags = [&PATIENT[..], &["-memory-limit=1280MiB"]].concat();
+    let mut cluster = ProcessCluster::start(2, &Formation::Join, &flags);
     let leader = cluster.wait_leader();
     let addresses = [leader, 1 - leader].map(|node| cluster.address(node).to_owned());
     (cluster, addresses)
@@ -115,8 +117,9 @@ fn memory_returns_after_large_writes_backups_and_loads() {
     let (path, kind) = ("/db/load?timeout=120s", "application/octet-stream");
     let loaded = client().post(&follower, path, kind, &backup.bytes).unwrap();
     assert_eq!(loaded.status, 200, "{}", loaded.body);
-    let count = client().query(&follower, "linearizable", "SELECT count(*) FROM t");
-    assert_eq!(count, Ok(vec![vec![json!(12_001)]]));
+    // A scan would leave the table in the readers' cache.
+    let last = client().query(&follower, "linearizable", "SELECT max(rowid) FROM t");
+    assert_eq!(last, Ok(vec![vec![json!(12_001)]]));
     wait_until_below(&mut cluster, AFTER_WRITES_BYTES_MAX);
     cluster.assert_healthy_logs();
 }
