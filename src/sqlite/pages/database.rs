@@ -245,14 +245,15 @@ impl Database {
 
     /// Applies a change that was executed elsewhere. The change becomes visible atomically.
     ///
-    /// Nothing is published until `hash_after` is verified. Memory use is a few bytes per page.
+    /// Nothing is published until `hash_after` is verified. Memory use is a few bytes per page. The
+    /// pages of the change may be computed from [`Self::published`] meanwhile.
     ///
     /// # Errors
     ///
     /// Returns `HashMismatch`, `InvalidChange` or `Delta` for a bad change, and `InTransaction` if
     /// the write connection is busy or a commit is pending. These leave the database unchanged and
     /// usable. After `Io` or `Vfs`, it is latched, and needs a [`Redo`](crate::Redo).
-    pub fn inject(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
+    pub fn inject(&self, change: Change<'_, '_>) -> Result<(), Error> {
         let _exempt = HeapLimitExemption::new();
         self.bypass_connection()?;
         inject::inject(&self.shim, change).inspect_err(|error| {

@@ -67,15 +67,15 @@ pub use read::published::Published;
 pub use read::reading_processes::reading_processes;
 pub use read::snapshot::DatabaseSnapshot;
 pub use resources::heap::{
-    HeapAccount, HeapCharge, HeapLimitExemption, heap_bytes, heap_bytes_max, is_heap_pinned,
-    limit_heap, page_hash_bytes,
+    HeapAccount, HeapCharge, HeapLimitExemption, LargeCachePermit, heap_bytes, heap_bytes_max,
+    is_heap_pinned, large_cache_bytes, limit_heap, page_hash_bytes, permit_large_cache,
 };
 pub use resources::spill::{SpillFile, SpillOptions, SpillUsage};
 pub use resources::spooled_bytes::SpooledBytes;
 pub use resources::tenant::{ConnectionRole, EnteredTenant, Shortage, TemporarySpace, Tenant};
 pub use startup::genesis::{AutoVacuum, create, genesis_page, is_remnant};
 pub use startup::install::{Installation, hashes_of};
-pub use startup::redo::Redo;
+pub use startup::redo::{Redo, RedoChange};
 pub use startup::salvage::Salvage;
 pub use startup::start_lock::StartLock;
 pub use verification::corruption::{CorruptPage, PageLocation, RepairState};

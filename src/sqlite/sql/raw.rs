@@ -23,7 +23,6 @@ use std::ptr::{self, NonNull};
 use rusqlite::{Connection, ffi};
 use wallaby_pages::{catch_callback_panic, resume_callback_panic};
 
-use crate::guard::limits::{LARGE_CACHE_KIB_MAX, USUAL_CACHE_KIB};
 use crate::results::packed_rows::ValueRef;
 use crate::values::Value;
 pub(crate) use callbacks::{guard_of, install};
@@ -424,14 +423,10 @@ pub(crate) fn discard_temporary(connection: &Connection) -> Result<(), Failure> 
     }
 }
 
-/// Gives a connection that may visit a whole index in random order a page cache to match the limit
-/// of the heap. SQLite keeps that size only if `PRAGMA cache_size` was set before.
-pub(crate) fn enlarge_page_cache(connection: &Connection) {
-    let Some(heap_bytes) = wallaby_pages::heap_bytes_max() else {
-        return;
-    };
-    let kib = ((heap_bytes / 16) >> 10).clamp(USUAL_CACHE_KIB, LARGE_CACHE_KIB_MAX);
-    let kib = c_int::try_from(kib).expect("the size is clamped");
+/// Resizes the page cache, but not the buffers of sorts. SQLite keeps that size only if
+/// `PRAGMA cache_size` was set before.
+pub(crate) fn set_page_cache(connection: &Connection, bytes: u64) {
+    let kib = c_int::try_from(bytes >> 10).unwrap_or(c_int::MAX);
     // SAFETY: the connection is open and borrowed by this thread.
     unsafe { wallaby_set_page_cache(connection.handle(), kib) };
 }

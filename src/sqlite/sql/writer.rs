@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ffi};
-use wallaby_pages::PageCheck;
+use wallaby_pages::{LargeCachePermit, PageCheck, large_cache_bytes, permit_large_cache};
 
 use crate::changes::recorder::Capture;
 use crate::changes::tracker::Tracker;
@@ -213,6 +213,8 @@ pub struct Writer {
     expects_space: bool,
     /// Set while a request runs alone. Its temporary objects outlast each of its transactions.
     parts: Option<Parts>,
+    /// Held while the writer of a database that shares the heap works with a large page cache.
+    large_cache: Option<LargeCachePermit>,
 }
 
 /// The outcome of one run of a batch.
@@ -266,8 +268,8 @@ impl Writer {
                 USUAL_CACHE_KIB
             };
             connection.execute_batch(&format!("PRAGMA cache_size=-{cache_kib}"))?;
-            if !options.limits.is_heap_shared {
-                raw::enlarge_page_cache(connection);
+            if let Some(bytes) = large_cache_bytes().filter(|_| !options.limits.is_heap_shared) {
+                raw::set_page_cache(connection, bytes);
             }
             let executor = Executor::new(connection, guard, &options.foreign_keys, options.limits);
             executor.map(|executor| (executor, wallaby_pages::pragmas(connection)))
@@ -288,6 +290,7 @@ impl Writer {
             ran_out_of_space: false,
             expects_space: false,
             parts: None,
+            large_cache: None,
         })
     }
 
@@ -305,13 +308,20 @@ impl Writer {
 
     /// Records whether the connection is idle: waiting for work, with no transaction open. If no
     /// transaction is open and SQLite's heap is short of memory, also frees the connection's
-    /// caches.
+    /// caches. In a shared heap, the page cache can be large only while the connection works.
     pub fn set_idle(&mut self, connection: &Connection, is_idle: bool) {
         if self.executor.guard.heap.should_shrink() && connection.is_autocommit() {
             // An error is harmless here: the next memory shortage triggers another attempt.
             let _ = self.executor.shrink(connection);
         }
         self.executor.guard.heap.set_idle(is_idle);
+        let limits = &self.executor.limits;
+        if limits.is_heap_shared {
+            let permit = (!is_idle).then(permit_large_cache).flatten();
+            let bytes = permit.as_ref().and(large_cache_bytes());
+            raw::set_page_cache(connection, bytes.unwrap_or(limits.cache_bytes_max as u64));
+            self.large_cache = permit;
+        }
     }
 
     /// Whether the open transaction must be rolled back to relieve SQLite's heap.

@@ -299,13 +299,13 @@ fn pair_command_compares_two_binaries_and_draws_a_chart() {
     let chart = dir.path().join("chart.svg");
     let binary = wal_tests::process::binary();
     let (binary, chart_name) = (binary.to_str().unwrap(), chart.to_str().unwrap());
-    let workloads = "read-weak,insert-all,update-all,scan-plain,rtt-read";
+    let workloads = "read-weak,insert-all,update-all,delete-indexed,join,scan-plain,rtt-read";
     let sizes = ["--rounds", "1", "--seconds", "0.2", "--rows", "500"];
     let files = ["pair", "--a", binary, "--b", binary, "--chart", chart_name];
     let output = bench(&[&files[..], &sizes, &["--workloads", workloads]].concat());
     let text = text(&output);
     assert!(output.status.success(), "{text}");
-    assert_eq!(text.matches("x |").count(), 5, "{text}");
+    assert_eq!(text.matches("x |").count(), 7, "{text}");
     let chart = std::fs::read_to_string(chart).unwrap();
     for name in ["weak reads", "UPDATE of every row", "20 ms round trip"] {
         assert!(chart.contains(name), "{chart}");

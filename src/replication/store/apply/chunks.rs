@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use crate::snapshot::PageImage;
 use wallaby_pages::SpooledBytes;
 use wallaby_runtime::tasks::blocking::blocking_in_place;
-use wallaby_wal::{Chunk, DatabaseHash, Delta, DeltaError, PageNumber, Stored};
+use wallaby_wal::{DatabaseHash, Delta, PageNumber, Stored};
 
 /// The chunks received so far, in order.
 pub struct StagedChunks {
@@ -27,7 +27,6 @@ pub struct StagedChunks {
     expected_bytes: u64,
     chunks: Vec<ChunkLocation>,
     pages: usize,
-    has_patches: bool,
     spool: SpooledBytes,
 }
 
@@ -46,7 +45,6 @@ impl StagedChunks {
             expected_bytes: 0,
             chunks: Vec::new(),
             pages: 0,
-            has_patches: false,
         }
     }
 
@@ -74,7 +72,6 @@ impl StagedChunks {
             self.expected_bytes = (pages_bytes + rows_bytes).saturating_mul(header.chunk.of.into());
         }
         self.pages += chunk.len();
-        self.has_patches |= !chunk.is_self_contained();
         let bytes = chunk.bytes().len();
         if self.bytes + bytes as u64 <= self.memory_bytes_max {
             self.bytes += bytes as u64;
@@ -125,53 +122,25 @@ pub(crate) fn first_hash(
     }
 }
 
-/// Iterates over all pages of a transaction in ascending order, with one chunk in memory at a time.
-///
-/// `old` reads the previous version of a page. It is called before this function returns, because
-/// the pages may be overwritten during iteration.
-pub(crate) fn all_pages<'a>(
+/// Iterates over the chunks of a transaction, with one in memory at a time.
+pub(crate) fn all_chunks<'a>(
     earlier: Option<&'a StagedChunks>,
     last: &'a Delta,
-    old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), wallaby_pages::Error>,
-) -> Result<AllPages<'a>, wallaby_pages::Error> {
-    if last.header().chunk == Chunk::WHOLE {
-        let pages: Result<Vec<_>, _> = last.pages(old).collect();
-        let mut pages = pages?;
-        pages.sort_unstable_by_key(|(page, _)| *page);
-        let pages = pages.into_iter().map(|page| owned(Ok(page)));
-        return Ok(Box::new(pages.collect::<Vec<_>>().into_iter()));
-    }
-    let chunks = move || {
-        let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
-        earlier.chain([Ok(last.clone())])
-    };
-    let mut patched = match earlier.filter(|_| has_patches(earlier, last)) {
-        Some(earlier) => Some(PatchedPages::create(&earlier.dir, chunks(), old)?),
-        None => None,
-    };
-    Ok(Box::new(chunks().flat_map(move |chunk| match chunk {
-        Ok(chunk) => pages_of(&chunk, patched.as_mut()),
-        Err(error) => vec![Err(error)],
-    })))
+) -> impl Iterator<Item = Result<Delta, wallaby_pages::Error>> + 'a {
+    let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
+    earlier.chain([Ok(last.clone())])
 }
 
-/// Returns the pages of the next chunk in ascending order.
-fn pages_of(
+/// Returns the pages of a chunk in ascending order. `old` reads the previous version of a page.
+pub(crate) fn pages_of(
     chunk: &Delta,
-    mut patched: Option<&mut PatchedPages<'_>>,
-) -> Vec<Result<PageImage<'static>, wallaby_pages::Error>> {
-    let mut full = chunk.full_pages().map(owned);
-    let page_bytes = chunk.header().page_size.len();
-    let pages = chunk.page_numbers().zip(patch_flags(chunk));
-    let next = |(number, is_patch)| match &mut patched {
-        Some(patched) if is_patch => Some(
-            patched
-                .next(page_bytes)
-                .map(|image| (number, Cow::Owned(image))),
-        ),
-        _ => full.next(),
-    };
-    pages.filter_map(next).collect()
+    old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), wallaby_pages::Error>,
+) -> Result<Vec<PageImage<'static>>, wallaby_pages::Error> {
+    let owned = |(number, image): PageImage<'_>| (number, Cow::Owned(image.into_owned()));
+    let pages = chunk.pages(old).map(|page| page.map(owned));
+    let mut pages = pages.collect::<Result<Vec<_>, _>>()?;
+    pages.sort_unstable_by_key(|(page, _)| *page);
+    Ok(pages)
 }
 
 /// For each page of a chunk, whether it is stored as a patch.
@@ -185,64 +154,13 @@ pub(crate) fn base_pages(
     earlier: Option<&StagedChunks>,
     last: &Delta,
 ) -> Result<Vec<PageNumber>, wallaby_pages::Error> {
-    let earlier = earlier.into_iter().flat_map(StagedChunks::chunks);
     let mut bases = Vec::new();
-    for chunk in earlier.chain([Ok(last.clone())]) {
+    for chunk in all_chunks(earlier, last) {
         let chunk = chunk?;
         let pages = chunk.page_numbers().zip(patch_flags(&chunk));
         bases.extend(pages.filter_map(|(page, is_patch)| is_patch.then_some(page)));
     }
     Ok(bases)
-}
-
-/// Whether applying a transaction requires the previous versions of its pages.
-pub(crate) fn has_patches(earlier: Option<&StagedChunks>, last: &Delta) -> bool {
-    earlier.is_some_and(|earlier| earlier.has_patches) || !last.is_self_contained()
-}
-
-/// The results of a transaction's patches, kept in a file until they are read in order.
-///
-/// Full images are not copied here. Together with the staged chunks, the file is then about as
-/// large as the transaction's pages, which is what the disk space reservation assumes.
-struct PatchedPages<'a> {
-    dir: &'a Path,
-    spool: SpooledBytes,
-    /// The offset of the next page to read.
-    offset: u64,
-}
-
-impl<'a> PatchedPages<'a> {
-    fn create(
-        dir: &'a Path,
-        chunks: impl Iterator<Item = Result<Delta, wallaby_pages::Error>>,
-        mut old: impl FnMut(PageNumber, &mut [u8]) -> Result<(), wallaby_pages::Error>,
-    ) -> Result<Self, wallaby_pages::Error> {
-        let mut spool = SpooledBytes::new(dir.join(SPOOL_NAME), BUFFER_BYTES);
-        for chunk in chunks {
-            let chunk = chunk?;
-            if chunk.is_self_contained() {
-                continue;
-            }
-            for (page, is_patch) in chunk.pages(&mut old).zip(patch_flags(&chunk)) {
-                let (_, image) = page?;
-                if is_patch {
-                    spool.write_all(&image).map_err(spool_error("write", dir))?;
-                }
-            }
-        }
-        Ok(Self {
-            dir,
-            spool,
-            offset: 0,
-        })
-    }
-
-    fn next(&mut self, page_bytes: usize) -> Result<Vec<u8>, wallaby_pages::Error> {
-        let mut image = vec![0; page_bytes];
-        let read = self.spool.read_at(&mut image, self.offset);
-        self.offset += page_bytes as u64;
-        read.map(|()| image).map_err(spool_error("read", self.dir))
-    }
 }
 
 fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> wallaby_pages::Error {
@@ -253,17 +171,5 @@ fn spool_error(what: &'static str, dir: &Path) -> impl FnOnce(io::Error) -> wall
     }
 }
 
-/// See [`all_pages`].
-type AllPages<'a> = Box<dyn Iterator<Item = Result<PageImage<'a>, wallaby_pages::Error>> + 'a>;
-
-/// Copies a page so that it can outlive its chunk.
-fn owned(
-    page: Result<PageImage<'_>, DeltaError>,
-) -> Result<PageImage<'static>, wallaby_pages::Error> {
-    let (number, image) = page?;
-    Ok((number, Cow::Owned(image.into_owned())))
-}
-
-const BUFFER_BYTES: usize = 256 << 10;
 /// The name of the spool file until it is unlinked.
 const SPOOL_NAME: &str = "parts.spool";

@@ -3,11 +3,11 @@
 use openraft::EntryPayload;
 
 use crate::apply::applied_state::AppliedLogState;
-use crate::apply::chunks::{StagedChunks, all_pages, first_hash};
+use crate::apply::chunks::{StagedChunks, all_chunks, first_hash, pages_of};
 use crate::recovery::commit_hint;
 use crate::reply_cache::ReplyCache;
 use crate::settings::SettingsStore;
-use wallaby_pages::{Change, Redo};
+use wallaby_pages::Redo;
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{StoredMembership, position_of};
 use wallaby_runtime::config::DatabaseConfig;
@@ -118,16 +118,14 @@ impl Replay<'_> {
                     .take()
                     .filter(|_| !delta.header().chunk.is_first());
                 let hash_before = first_hash(earlier.as_ref(), &delta)?;
-                // Check the hash first: patches applied to the wrong state would produce garbage.
-                redo.expect_hash(hash_before)?;
-                let old = |page, image: &mut [u8]| redo.read_verified(page, image);
-                let mut pages = all_pages(earlier.as_ref(), &delta, old)?;
-                redo.apply(Change {
-                    page_count: delta.header().page_count,
-                    hash_before,
-                    hash_after: delta.header().hash_after,
-                    pages: &mut pages,
-                })?;
+                let mut change = redo.begin_change(hash_before, delta.header().page_count)?;
+                for chunk in all_chunks(earlier.as_ref(), &delta) {
+                    let old = |page, image: &mut [u8]| change.read_base(page, image);
+                    for (page, image) in pages_of(&chunk?, old)? {
+                        change.write(page, &image)?;
+                    }
+                }
+                change.finish(delta.header().hash_after)?;
             }
         }
         Ok(())

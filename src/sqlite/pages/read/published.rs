@@ -1,7 +1,7 @@
 //! Read access to the last published commit, which is the state that readers see.
 
 use wallaby_wal::format::{FRAME_HEADER_BYTES, frame_offset};
-use wallaby_wal::index::{IndexHeader, region_of_frame};
+use wallaby_wal::index::{BACKFILL_OFFSET, IndexHeader, region_of_frame};
 use wallaby_wal::{PageCount, PageNumber, PageSize};
 
 use crate::error::Error;
@@ -26,7 +26,12 @@ impl<'a> Published<'a> {
         page_size: PageSize,
         page_count: PageCount,
     ) -> Result<Self, Error> {
-        let header = read_header(shim.main)?;
+        let mut header = read_header(shim.main)?;
+        let first = shim.main.region(0).map_err(failed("map the WAL-index"))?;
+        // The next injection may restart such a WAL while it still reads its base pages here.
+        if first.word(BACKFILL_OFFSET) == header.frame_max {
+            header.frame_max = 0;
+        }
         let mut regions = Vec::new();
         if header.frame_max > 0 {
             for number in 0..=region_of_frame(header.frame_max).region {

@@ -7,6 +7,7 @@
 //! A committed transaction must not fail, so publishing, injection and checkpoints suspend the
 //! limit. A client therefore cannot crash a node by filling the heap.
 
+mod large_cache;
 pub(crate) mod page_cache;
 mod pressure;
 
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::resources::tenant::{ConnectionRole, Shortage, Tenant};
 use crate::vfs::ffi;
+pub use large_cache::LargeCachePermit;
 use page_cache::{PAGE_CACHE, PageKey};
 use pressure::{Activity, Admission, Holding, Pressure};
 
@@ -77,6 +79,19 @@ fn is_scarce(bytes: u64) -> bool {
 /// Whether the heap can lend `bytes` to a cache or a buffer, and still be far from scarce.
 fn can_spare(bytes: u64) -> bool {
     heap_bytes_max().is_some_and(|bytes_max| heap_bytes() + bytes <= bytes_max / 2)
+}
+
+/// The page cache of a connection that may visit a whole index in random order. `None` if the heap
+/// has no limit.
+#[must_use]
+pub fn large_cache_bytes() -> Option<u64> {
+    heap_bytes_max().map(large_cache::bytes)
+}
+
+/// Permits a cache of [`large_cache_bytes`], unless the heap is needed for other work.
+#[must_use]
+pub fn permit_large_cache() -> Option<LargeCachePermit> {
+    LargeCachePermit::take(heap_bytes(), heap_bytes_max()?)
 }
 
 /// Keeps a verified page for other readers, if the heap can spare it.

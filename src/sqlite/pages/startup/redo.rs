@@ -214,25 +214,36 @@ impl Redo {
     /// Returns `HashMismatch` if `hash_before` or `hash_after` does not match, `InvalidChange` or
     /// `Delta` if the pages are invalid, and `Io` if file access fails.
     pub fn apply(&mut self, change: Change<'_, '_>) -> Result<(), Error> {
-        self.expect_hash(change.hash_before)?;
-        let page_size = self.hashes.page_size();
-        let mut order = PageOrder::new(page_size, self.hashes.page_count(), change.page_count);
-        let mut last = None;
-        self.hashes.resize(change.page_count);
-        self.main = self.main.min(change.page_count);
-        self.changed.cut(change.page_count);
+        let mut applying = self.begin_change(change.hash_before, change.page_count)?;
         for item in change.pages {
             let (page, image) = item?;
-            order.check(page, &image)?;
-            self.hashes.replace(page, PageHash::of(page, &image));
-            self.changed.write(&self.lock, page, &image)?;
-            last = Some(page);
+            applying.write(page, &image)?;
         }
-        if let Some(page) = last {
-            order.finish(page)?;
-        }
-        self.current_hash = change.hash_after;
-        expect_hash(change.hash_after, self.hashes.sum())
+        applying.finish(change.hash_after)
+    }
+
+    /// Like [`Self::apply`], for a change whose pages are computed from their previous versions.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::expect_hash`].
+    pub fn begin_change(
+        &mut self,
+        hash_before: DatabaseHash,
+        page_count: PageCount,
+    ) -> Result<RedoChange<'_>, Error> {
+        self.expect_hash(hash_before)?;
+        let count_before = self.hashes.page_count();
+        let order = PageOrder::new(self.hashes.page_size(), count_before, page_count);
+        self.hashes.resize(page_count);
+        self.main = self.main.min(page_count);
+        self.changed.cut(page_count);
+        Ok(RedoChange {
+            redo: self,
+            count_before,
+            order,
+            last: None,
+        })
     }
 
     /// Writes all changes to the main file and saves a new checkpoint record.
@@ -332,6 +343,56 @@ impl Redo {
             checksum,
         };
         Ok((wal, overlay))
+    }
+}
+
+/// A change that is being applied. After an error, its [`Redo`] must be dropped.
+pub struct RedoChange<'a> {
+    redo: &'a mut Redo,
+    count_before: PageCount,
+    order: PageOrder,
+    last: Option<PageNumber>,
+}
+
+impl RedoChange<'_> {
+    /// Reads the previous version of a page that has not been written yet. A new page is all zeros.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Redo::read_verified`].
+    pub fn read_base(&self, page: PageNumber, image: &mut [u8]) -> Result<(), Error> {
+        if self.count_before.contains(page) {
+            return self.redo.read_verified(page, image);
+        }
+        image.fill(0);
+        Ok(())
+    }
+
+    /// Writes the next page, in ascending order.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidChange` if the page is invalid, and `Io` if file access fails.
+    pub fn write(&mut self, page: PageNumber, image: &[u8]) -> Result<(), Error> {
+        let redo = &mut *self.redo;
+        self.order.check(page, image)?;
+        redo.hashes.replace(page, PageHash::of(page, image));
+        self.last = Some(page);
+        redo.changed.write(&redo.lock, page, image)
+    }
+
+    /// Ends the change.
+    ///
+    /// # Errors
+    ///
+    /// Returns `InvalidChange` if a new page is missing, and `HashMismatch` unless the database
+    /// has this hash.
+    pub fn finish(self, hash_after: DatabaseHash) -> Result<(), Error> {
+        if let Some(page) = self.last {
+            self.order.finish(page)?;
+        }
+        self.redo.current_hash = hash_after;
+        expect_hash(hash_after, self.redo.hashes.sum())
     }
 }
 

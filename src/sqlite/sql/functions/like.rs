@@ -180,6 +180,9 @@ impl Syntax {
         let Some(&first) = retry.pattern.first().filter(is_plain) else {
             return 0;
         };
+        if let Some(&second) = retry.pattern.get(1).filter(|it| is_plain(it) && **it != 0) {
+            return bytes_before_pair(retry.text, [first, second]);
+        }
         let found = if self.is_case_sensitive {
             memchr::memchr2(first, 0, retry.text)
         } else {
@@ -205,6 +208,28 @@ impl Syntax {
         let fold = |code: u32| u8::try_from(code).map_or(code, |it| it.to_ascii_lowercase().into());
         literal == character || (!self.is_case_sensitive && fold(literal) == fold(character))
     }
+}
+
+/// The offset of the first NUL, or of two bytes that may be `pair` in any case. In most texts, one
+/// character is too frequent to skip much.
+fn bytes_before_pair(text: &[u8], pair: [u8; 2]) -> usize {
+    const CASE_BIT: u8 = b'a' ^ b'A';
+    const BLOCK_BYTES: usize = 16;
+    let [first, second] = pair.map(|byte| byte | CASE_BIT);
+    // Without branches, the compiler tests a whole block at once.
+    let is_candidate = |(byte, next): (&u8, &u8)| {
+        (*byte == 0) | ((byte | CASE_BIT == first) & (next | CASE_BIT == second))
+    };
+    let (blocks, _) = text.as_chunks::<BLOCK_BYTES>();
+    let (shifted, _) = text.get(1..).unwrap_or_default().as_chunks::<BLOCK_BYTES>();
+    let plain = blocks.iter().zip(shifted).take_while(|(block, shifted)| {
+        let pairs = block.iter().zip(*shifted);
+        !pairs.fold(false, |found, pair| found | is_candidate(pair))
+    });
+    let skipped = plain.count() * BLOCK_BYTES;
+    let rest = &text[skipped..];
+    let found = rest.iter().zip(rest.iter().skip(1)).position(is_candidate);
+    skipped + found.unwrap_or(rest.len())
 }
 
 /// Takes a set such as `^a-z]` from `pattern`. A set without its bracket contains nothing.
@@ -259,5 +284,31 @@ fn take(text: &mut &[u8]) -> u32 {
     match code {
         ..0x80 | 0xd800..0xe000 => char::REPLACEMENT_CHARACTER.into(),
         code => code,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pair_is_found_at_every_offset_as_in_sqlite() {
+        let [plain, own] = [(); 2].map(|()| Connection::open_in_memory().unwrap());
+        install_like(&own, false, || false).unwrap();
+        install_glob(&own, || false).unwrap();
+        let sql = "SELECT ?1 LIKE '%ab%', ?1 LIKE '%@b_', ?1 GLOB '*ab*', ?1 GLOB '*aB'";
+        let middles = [
+            "ab", "AB", "aB", "a", "aab", "\0ab", "a\0b", "`bc", "@B\u{e4}",
+        ];
+        for (before, after) in (0..36).flat_map(|it| [(it, 0), (it, 1), (it, 20)]) {
+            for middle in middles {
+                let text = ["x".repeat(before), middle.to_owned(), "y".repeat(after)].concat();
+                let [expected, found] = [&plain, &own].map(|connection| {
+                    let row = |row: &rusqlite::Row<'_>| <(bool, bool, bool, bool)>::try_from(row);
+                    connection.query_row(sql, [&text], row).unwrap()
+                });
+                assert_eq!(found, expected, "{text:?}");
+            }
+        }
     }
 }

@@ -22,8 +22,8 @@ pub struct Limits {
     /// The memory for each of a reader's caches, for pages and for compiled statements. Neither
     /// grows beyond its usual size.
     pub cache_bytes_max: usize,
-    /// Whether many databases share SQLite's heap. `cache_bytes_max` then also limits the writer's
-    /// page cache, and the idle readers while the heap is scarce.
+    /// Whether many databases share SQLite's heap. `cache_bytes_max` then also limits an idle
+    /// writer's page cache, and the idle readers while the heap is scarce.
     pub is_heap_shared: bool,
 }
 
@@ -43,7 +43,6 @@ impl Default for Limits {
 
 /// SQLite's default page cache.
 pub(crate) const USUAL_CACHE_KIB: u64 = 2000;
-pub(crate) const LARGE_CACHE_KIB_MAX: u64 = 64 << 10;
 
 impl Limits {
     /// Applies the limits that SQLite enforces itself. `SQLITE_LIMIT_ATTACHED` is unchanged,

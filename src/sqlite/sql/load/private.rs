@@ -111,9 +111,10 @@ pub(crate) fn configure(
     // Checking an upload looks each row up in each index. No account limits this connection, so
     // further loads get the usual cache once a quarter of the heap is in use.
     let heap_bytes_max = wallaby_pages::heap_bytes_max().unwrap_or(0);
-    if origin == Origin::Received && wallaby_pages::heap_bytes() < heap_bytes_max / 4 {
+    let is_large = origin == Origin::Received && wallaby_pages::heap_bytes() < heap_bytes_max / 4;
+    if let Some(bytes) = wallaby_pages::large_cache_bytes().filter(|_| is_large) {
         connection.execute_batch(&format!("PRAGMA cache_size = -{USUAL_CACHE_KIB}"))?;
-        raw::enlarge_page_cache(&connection);
+        raw::set_page_cache(&connection, bytes);
     }
     Ok(connection)
 }

@@ -1,7 +1,7 @@
 //! Writes replicated pages into the database: deltas from the log, and received snapshots.
 
 use super::{DatabaseState, Storage};
-use crate::apply::chunks::{StagedChunks, all_pages, base_pages, first_hash, has_patches};
+use crate::apply::chunks::{StagedChunks, all_chunks, base_pages, first_hash, pages_of};
 use crate::snapshot::received::{ReceivedSnapshot, install_in_place};
 use crate::snapshot::spool::{Spool, remove_installed};
 use crate::writer_thread::watches::DurableCheckpoint;
@@ -23,7 +23,7 @@ impl Storage<'_> {
             DatabaseState::Open(open) => {
                 open.writer.distrust_schema();
                 let before = first_hash(earlier, delta)?;
-                let mut injected = inject_delta(&mut open.database, delta, earlier);
+                let mut injected = inject_delta(&open.database, delta, earlier);
                 while let Err(wallaby_pages::Error::CorruptPage(first)) = injected {
                     // The delta's patches need the old versions of their pages, which the peers
                     // overwrite at their next checkpoint. Fetch all corrupt ones at once: with one
@@ -35,7 +35,7 @@ impl Storage<'_> {
                     if !self.repairs.repair_now(&corrupt)? {
                         break;
                     }
-                    injected = inject_delta(&mut open.database, delta, earlier);
+                    injected = inject_delta(&open.database, delta, earlier);
                 }
                 // The pages may be correct, and only their hashes in memory wrong. Recompute the
                 // hashes from disk, and retry if they then match the hash that the delta expects.
@@ -43,7 +43,7 @@ impl Storage<'_> {
                     && open.database.hash() != before
                     && open.database.rehash(before)?
                 {
-                    injected = inject_delta(&mut open.database, delta, earlier);
+                    injected = inject_delta(&open.database, delta, earlier);
                 }
                 injected?;
             }
@@ -174,7 +174,7 @@ fn corrupt_bases(
 }
 
 fn inject_delta(
-    database: &mut Database,
+    database: &Database,
     delta: &Delta,
     earlier: Option<&StagedChunks>,
 ) -> Result<(), wallaby_pages::Error> {
@@ -186,13 +186,14 @@ fn inject_delta(
     if expected != found {
         return Err(wallaby_pages::Error::HashMismatch { expected, found });
     }
-    let published = has_patches(earlier, delta).then(|| database.published());
-    let published = published.transpose()?;
-    let old = |page, image: &mut [u8]| match &published {
-        Some(published) => published.read(page, image),
-        None => Ok(()),
-    };
-    let mut pages = all_pages(earlier, delta, old)?;
+    let published = database.published()?;
+    let old = |page, image: &mut [u8]| published.read(page, image);
+    let mut pages = all_chunks(earlier, delta).flat_map(|chunk| {
+        match chunk.and_then(|chunk| pages_of(&chunk, old)) {
+            Ok(pages) => Vec::from_iter(pages.into_iter().map(Ok)),
+            Err(error) => vec![Err(error)],
+        }
+    });
     database.inject(Change {
         page_count: header.page_count,
         hash_before,

@@ -182,11 +182,12 @@ impl Site<'_> {
     }
 }
 
-/// The rows are random, so that compression saves nothing.
+/// The rows are random, so that compression saves nothing, and the index has another order.
 fn create(file: &str, rows: u64) -> Result<(), BoxError> {
     Ok(Connection::open(file)?.execute_batch(&format!(
         "CREATE TABLE large AS WITH RECURSIVE n(i) AS (VALUES(1) UNION ALL \
-         SELECT i + 1 FROM n WHERE i < {rows}) SELECT randomblob(1000) AS v FROM n"
+         SELECT i + 1 FROM n WHERE i < {rows}) SELECT random() AS k, randomblob(990) AS v FROM n; \
+         CREATE INDEX large_k ON large(k)"
     ))?)
 }
 

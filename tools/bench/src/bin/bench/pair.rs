@@ -59,7 +59,9 @@ enum Case {
     UpdateAll,
     CreateIndex,
     CreateTextIndex,
+    DeleteIndexed,
     UpdateIndexed,
+    Join,
     Scan,
     ScanPlain,
     RttLoneWrite,
@@ -94,6 +96,12 @@ impl Case {
             Self::UpdateAll => ("UPDATE of every row", LargeTable, Milliseconds),
             Self::CreateIndex => ("CREATE INDEX, integer", LargeTable, Milliseconds),
             Self::CreateTextIndex => ("CREATE INDEX, text", LargeTable, Milliseconds),
+            Self::DeleteIndexed => (
+                "DELETE of every second row, indexed",
+                LargeTable,
+                Milliseconds,
+            ),
+            Self::Join => ("join by key", LargeTable, Milliseconds),
             Self::UpdateIndexed => ("indexed updates, 64 connections", LargeTable, PerSecond),
             Self::Scan => ("full scans, 2 connections", LargeTable, PerSecond),
             Self::ScanPlain => ("full scans, plain SQLite, 2 threads", LargeTable, PerSecond),
@@ -188,7 +196,7 @@ impl Pair {
         if case != Case::InsertAll {
             workload::execute(&mut connection, &self.insert_all()).await?;
         }
-        if matches!(case, Case::UpdateIndexed | Case::Scan) {
+        if matches!(case, Case::DeleteIndexed | Case::UpdateIndexed | Case::Scan) {
             workload::execute(&mut connection, workload::CREATE_INDEX).await?;
         }
         // A node that has this table has applied all of the above.
@@ -217,6 +225,8 @@ impl Pair {
             Case::UpdateAll => return time_sql(&mut connection, UPDATE_ALL).await,
             Case::CreateIndex => return time_sql(&mut connection, workload::CREATE_INDEX).await,
             Case::CreateTextIndex => return time_sql(&mut connection, CREATE_TEXT_INDEX).await,
+            Case::DeleteIndexed => return time_sql(&mut connection, DELETE_HALF).await,
+            Case::Join => return time_query(&mut connection, JOIN).await,
             Case::UpdateIndexed => (Workload::UpdateIndexed, 64, None),
             Case::Scan => (Workload::Scan, 2, None),
             Case::ScanPlain => return plain_scans(&endpoint.address, time),
@@ -278,6 +288,19 @@ async fn time_sql(connection: &mut Connection, sql: &str) -> Result<f64, BoxErro
     let start = Instant::now();
     workload::execute(connection, sql).await?;
     Ok(start.elapsed().as_secs_f64() * 1e3)
+}
+
+/// The median of a few runs, of which the first fills the caches.
+async fn time_query(connection: &mut Connection, sql: &str) -> Result<f64, BoxError> {
+    let mut times = Vec::new();
+    for _ in 0..3 {
+        let path = "/db/query?level=weak&timeout=120s";
+        let body = serde_json::to_vec(&[sql])?.into();
+        let start = Instant::now();
+        connection.send(Request { path, body }).await?;
+        times.push(start.elapsed().as_secs_f64() * 1e3);
+    }
+    Ok(median(&times))
 }
 
 /// The request carries the data, so a server that replicates statements must also transfer it.
@@ -362,4 +385,7 @@ fn milliseconds(text: &str) -> Result<Duration, BoxError> {
 }
 
 const CREATE_TEXT_INDEX: &str = "CREATE INDEX bench_rows_name ON bench_rows(name)";
+const DELETE_HALF: &str = "DELETE FROM bench_rows WHERE id % 2 = 0";
+const JOIN: &str = "SELECT sum(b.n) FROM bench_rows a JOIN bench_rows b ON b.id = a.k \
+    WHERE a.id % 5 = 0";
 const UPDATE_ALL: &str = "UPDATE bench_rows SET n = n + 1";
