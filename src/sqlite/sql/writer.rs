@@ -308,19 +308,25 @@ impl Writer {
 
     /// Records whether the connection is idle: waiting for work, with no transaction open. If no
     /// transaction is open and SQLite's heap is short of memory, also frees the connection's
-    /// caches. In a shared heap, the page cache can be large only while the connection works.
+    /// caches.
     pub fn set_idle(&mut self, connection: &Connection, is_idle: bool) {
         if self.executor.guard.heap.should_shrink() && connection.is_autocommit() {
             // An error is harmless here: the next memory shortage triggers another attempt.
             let _ = self.executor.shrink(connection);
         }
         self.executor.guard.heap.set_idle(is_idle);
-        let limits = &self.executor.limits;
-        if limits.is_heap_shared {
-            let permit = (!is_idle).then(permit_large_cache).flatten();
-            let bytes = permit.as_ref().and(large_cache_bytes());
-            raw::set_page_cache(connection, bytes.unwrap_or(limits.cache_bytes_max as u64));
-            self.large_cache = permit;
+        if is_idle && self.large_cache.take().is_some() {
+            raw::set_page_cache(connection, self.executor.limits.cache_bytes_max as u64);
+        }
+    }
+
+    /// In a shared heap, enlarges the page cache until the connection is idle, if permitted.
+    pub fn borrow_cache(&mut self, connection: &Connection) {
+        if self.executor.limits.is_heap_shared && self.large_cache.is_none() {
+            self.large_cache = permit_large_cache();
+            if let Some(bytes) = self.large_cache.as_ref().and(large_cache_bytes()) {
+                raw::set_page_cache(connection, bytes);
+            }
         }
     }
 

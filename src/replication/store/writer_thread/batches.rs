@@ -75,7 +75,7 @@ impl<'a> BatchRunner<'a> {
                 deferred.extend(batch.take_pipeline());
                 continue;
             }
-            storage.renew_connection();
+            storage.prepare_connection();
             self.prepare_new_database(storage, queue, &batch);
             let mut executed = self.with_repairs(storage, ready, |open, count| {
                 let requests = &batch.requests[..count];
@@ -217,7 +217,7 @@ impl<'a> BatchRunner<'a> {
         load: &Load,
         ticket: &Ticket,
     ) -> Executed {
-        storage.renew_connection();
+        storage.prepare_connection();
         // An earlier attempt may have committed while this one was being prepared.
         let key = ticket.waiters.0[0].key;
         match key.map(|key| self.reply_cache.lookup(key)) {

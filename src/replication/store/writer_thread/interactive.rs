@@ -175,7 +175,7 @@ impl<'a> WriteLock<'a> {
         leader: LeaderId,
         begin: Begin,
     ) {
-        storage.renew_connection();
+        storage.prepare_connection();
         let (job, Some(open)) = (begin.job, storage.get_mut()) else {
             return;
         };

@@ -125,9 +125,9 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Replaces the write connection before the next batch or transaction, if a large transaction
-    /// has left memory that only a new connection frees.
-    pub(super) fn renew_connection(&mut self) {
+    /// Prepares the write connection for a batch or a transaction. Replaces it if a large
+    /// transaction has left memory that only a new connection frees.
+    pub(super) fn prepare_connection(&mut self) {
         let options = self.writer_options;
         if let Some(open) = self.get_mut()
             && open.database.is_connection_bloated()
@@ -136,6 +136,9 @@ impl<'a> Storage<'a> {
             })
         {
             tracing::warn!(%error, "cannot reopen the write connection to free its memory");
+        }
+        if let Some(open) = self.get_mut() {
+            open.writer.borrow_cache(open.database.connection());
         }
     }
 

@@ -188,12 +188,17 @@ fn inject_delta(
     }
     let published = database.published()?;
     let old = |page, image: &mut [u8]| published.read(page, image);
-    let mut pages = all_chunks(earlier, delta).flat_map(|chunk| {
-        match chunk.and_then(|chunk| pages_of(&chunk, old)) {
+    let mut chunks = all_chunks(earlier, delta).map(|chunk| pages_of(&chunk?, old));
+    // Injection may restart the WAL, which can hold the only good copy of a corrupt base page.
+    let first = chunks.next().transpose()?;
+    let mut pages = first
+        .map(Ok)
+        .into_iter()
+        .chain(chunks)
+        .flat_map(|pages| match pages {
             Ok(pages) => Vec::from_iter(pages.into_iter().map(Ok)),
             Err(error) => vec![Err(error)],
-        }
-    });
+        });
     database.inject(Change {
         page_count: header.page_count,
         hash_before,
