@@ -261,7 +261,8 @@ fn transaction_commits_once_although_its_database_sleeps() {
 
 #[test]
 fn nothing_commits_after_sqlite_has_rolled_back_a_transaction_in_a_batch() {
-    let mut cluster = start(1, &["-database-sleep-after=300ms"]);
+    // A statement meets the size limit when it outgrows the page cache, which must be small.
+    let mut cluster = start(1, &["-database-sleep-after=300ms", "-memory-limit=512MiB"]);
     create(cluster.address(0), "acme");
     let acme = record(cluster.address(0), "acme");
     let limit = json!({ "size_limit": 100_000 });
