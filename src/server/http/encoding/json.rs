@@ -19,12 +19,12 @@ use serde_json::Value;
 
 /// Appends a signed integer.
 pub fn integer(out: &mut Vec<u8>, value: i64) {
-    write!(out, "{value}").expect("writing to a Vec cannot fail");
+    serde_json::to_writer(out, &value).expect("writing to a Vec cannot fail");
 }
 
 /// Appends an unsigned integer.
 pub fn unsigned(out: &mut Vec<u8>, value: u64) {
-    write!(out, "{value}").expect("writing to a Vec cannot fail");
+    serde_json::to_writer(out, &value).expect("writing to a Vec cannot fail");
 }
 
 /// Like [`number`], but writes infinity as `1e999`, as SQLite's JSON functions do.
@@ -67,24 +67,33 @@ pub fn text(out: &mut Vec<u8>, bytes: &[u8]) {
 }
 
 /// Like [`text`], without the quotes.
-pub(crate) fn text_content(out: &mut Vec<u8>, bytes: &[u8]) {
-    for chunk in bytes.utf8_chunks() {
-        escaped(out, chunk.valid().as_bytes());
-        for _ in chunk.invalid() {
-            out.extend_from_slice(b"\\ufffd");
-        }
+pub(crate) fn text_content(out: &mut Vec<u8>, mut bytes: &[u8]) {
+    while let Err(error) = str::from_utf8(bytes) {
+        let (valid, invalid) = bytes.split_at(error.valid_up_to());
+        escaped(out, valid);
+        out.extend_from_slice(b"\\ufffd");
+        bytes = &invalid[1..];
     }
+    escaped(out, bytes);
 }
+
+/// For each byte, whether it never starts an escape.
+const IS_PLAIN: [bool; 256] = {
+    let mut table = [false; 256];
+    let mut byte = u8::MAX;
+    while byte >= 0x20 {
+        table[byte as usize] = !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&' | 0xe2);
+        byte -= 1;
+    }
+    table
+};
 
 /// Appends `bytes`, which must be valid UTF-8, with escapes. Unescaped runs are copied in bulk.
 fn escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let mut copied = 0;
-    for (at, &byte) in bytes.iter().enumerate() {
-        let plain = byte >= 0x20 && !matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&' | 0xe2);
-        if plain {
-            continue;
-        }
+    let numbered = bytes.iter().enumerate();
+    for (at, &byte) in numbered.filter(|&(_, &byte)| !IS_PLAIN[usize::from(byte)]) {
         let separator = if byte == 0xe2 {
             match bytes.get(at + 1..at + 3) {
                 Some([0x80, 0xa8]) => Some(b'8'),

@@ -1,6 +1,6 @@
 //! A cache of prepared statements, keyed by SQL text.
 
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 use super::restriction::Examined;
 use crate::guard::value_limit::ValueLimit;
@@ -47,9 +47,9 @@ impl StatementCache {
     /// Creates a cache whose statements take at most `bytes_max` of memory.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
-            younger: HashMap::new(),
+            younger: HashMap::default(),
             younger_bytes: 0,
-            older: HashMap::new(),
+            older: HashMap::default(),
             generation_bytes_max: GENERATION_BYTES_MAX.min(bytes_max / 2),
         }
     }

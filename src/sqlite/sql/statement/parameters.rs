@@ -86,6 +86,7 @@ fn each_name<E>(sql: &str, mut each: impl FnMut(&str, usize) -> Result<(), E>) -
     let (mut first, mut highest, mut names) = (0_usize, 0_usize, HashSet::new());
     let mut tokens = Tokens::new(sql);
     while names.len() < NAMES_MAX {
+        tokens.skip_toward_parameter();
         tokens.skip_blank();
         let Some(length) = parameter_bytes(tokens.rest()) else {
             match tokens.next() {
@@ -282,5 +283,44 @@ mod tests {
             let expected = indexes.filter_map(|it| Some((prepared.parameter_name(it)?, it)));
             assert_eq!(Names::of(&prepared).0, expected.collect(), "{sql}");
         }
+    }
+
+    #[test]
+    fn parameters_are_counted_as_sqlite_counts_them() {
+        const PIECES: [&str; 20] = [
+            "?",
+            "?3",
+            ":a",
+            "@b",
+            "$c",
+            "$d('e)",
+            "1",
+            "-",
+            "/",
+            ",",
+            " ",
+            "\u{feff}",
+            " f$g",
+            " \u{e4}$h",
+            "'?'",
+            "\":i\"",
+            "[@j]",
+            "`$k`",
+            "/*?*/",
+            "--?\n",
+        ];
+        let connection = Connection::open_in_memory().unwrap();
+        let mut compared = 0;
+        for number in 0..PIECES.len().pow(3) {
+            let piece = |place| PIECES[number / PIECES.len().pow(place) % PIECES.len()];
+            let sql = format!("SELECT {}{}{}, ?", piece(0), piece(1), piece(2));
+            let Ok(prepared) = connection.prepare(&sql) else {
+                continue;
+            };
+            let Ok(count) = each_name(&sql, |_, _| Ok::<(), Infallible>(()));
+            assert_eq!(count, prepared.parameter_count(), "{sql}");
+            compared += 1;
+        }
+        assert!(compared > 1000, "{compared}");
     }
 }

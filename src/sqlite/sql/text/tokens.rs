@@ -122,6 +122,30 @@ impl<'s> Tokens<'s> {
         self.position = self.sql.len() - bytes.len();
     }
 
+    /// Skips tokens that are neither a parameter nor a semicolon, though not always all of them.
+    /// This is much faster than tokenizing.
+    pub(crate) fn skip_toward_parameter(&mut self) {
+        loop {
+            let rest = self.rest();
+            let plain = rest.iter().position(|&byte| {
+                matches!(byte, b'?' | b':' | b'@' | b'#' | b'$' | b';')
+                    || matches!(byte, b'\'' | b'"' | b'`' | b'[' | b'-' | b'/')
+            });
+            let (before, rest) = rest.split_at(plain.unwrap_or(rest.len()));
+            self.position += before.len();
+            if rest.first() == Some(&b'$') {
+                // It may be part of a word, which must be read from its start.
+                let word = before.iter().rev().take_while(|&&byte| is_word_byte(byte));
+                self.position -= word.count();
+            }
+            let Some(region) = Delimited::opened_by(rest) else {
+                return;
+            };
+            let end = region.end(rest, region.opener_bytes());
+            self.position += end.unwrap_or(rest.len());
+        }
+    }
+
     /// Skips the next token if it is this symbol, and returns whether it was.
     pub(crate) fn skip_symbol(&mut self, symbol: u8) -> bool {
         if self.rest().first() != Some(&symbol) {
@@ -251,7 +275,7 @@ impl Delimited {
     /// Returns the offset just past the first closing delimiter at or after offset `from`.
     fn end(self, text: &[u8], from: usize) -> Option<usize> {
         let body = text.get(from..)?;
-        let after = |close| body.iter().position(|&byte| byte == close).map(|at| at + 1);
+        let after = |close| memchr::memchr(close, body).map(|at| at + 1);
         let length = match self {
             Self::Quoted(close) => after(close)?,
             Self::Subscript => {
