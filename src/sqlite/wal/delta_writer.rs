@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
 
 use super::delta::{
     Chunk, DeltaHeader, ENCODING_PATCH, ENCODING_RAW, ENCODING_ZSTD, ENTRY_BYTES, Encoding,
@@ -15,6 +16,10 @@ use super::delta_rows;
 use super::leb128;
 use super::page::{PageNumber, PageSize};
 use super::patch::{self, PAGES_MAX};
+
+/// For an input as small as a page, zstd would also encode matches of 5 bytes. They save little,
+/// and in digits and identifiers they are so frequent that they can double the time.
+const MATCH_BYTES_MIN: u32 = 6;
 
 /// Encodes a delta, page by page.
 pub struct DeltaWriter {
@@ -144,7 +149,10 @@ impl DeltaWriter {
     /// shrink.
     fn compress(&mut self, image: &[u8]) -> Option<usize> {
         let compressor = self.compressor.get_or_insert_with(|| {
-            Compressor::new(ZSTD_LEVEL).expect("ZSTD_LEVEL is a valid level")
+            let mut compressor = Compressor::new(ZSTD_LEVEL).expect("the level is valid");
+            let set = compressor.set_parameter(CParameter::MinMatch(MATCH_BYTES_MIN));
+            set.expect("the length is within zstd's bounds");
+            compressor
         });
         // The buffer is one byte shorter than the page, so compression fails unless the page
         // shrinks.
