@@ -98,7 +98,8 @@ impl<R: Read> Read for TextReader<R> {
             let is_last = input.is_empty();
             self.decoded.set_position(0);
             let output = self.decoded.get_mut();
-            output.resize(BUFFER_BYTES, 0);
+            let needed = decoder.max_utf8_buffer_length_without_replacement(input.len());
+            output.resize(needed.expect("the input is at most one buffer long"), 0);
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(input, output, is_last);
             output.truncate(written);
