@@ -32,7 +32,7 @@ jobs:
           - { architecture: x86_64, runner: ubuntu-24.04 }
           - { architecture: aarch64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 240
     env:
       ARCHITECTURE: ${{ matrix.architecture }}
     steps:
@@ -46,12 +46,13 @@ jobs:
             echo "::error::Cargo.toml has version $version, so the tag must be v$version"
             exit 1
           fi
-      - name: Install the linker
+      - name: Install the linker and the tools for profiles
         run: |
           python3 -m venv "$RUNNER_TEMP/linker"
           "$RUNNER_TEMP/linker/bin/pip" install cargo-zigbuild
           echo "$RUNNER_TEMP/linker/bin" >> "$GITHUB_PATH"
           rustup target add "$ARCHITECTURE-unknown-linux-musl"
+          rustup component add llvm-tools
       - name: Build the packages, and run their smoke test
         run: cargo run --locked --package check --bin release
       - name: Build the image

@@ -28,9 +28,14 @@ impl Architecture {
         })
     }
 
+    /// Whether this machine has the architecture.
+    pub(crate) fn is_native(self) -> bool {
+        self.name == env::consts::ARCH
+    }
+
     /// Returns a command that runs a binary of this architecture, emulated if necessary.
     pub(crate) fn command(self, binary: &Path) -> Command {
-        if self.name == env::consts::ARCH {
+        if self.is_native() {
             return Command::new(binary);
         }
         let mut command = Command::new(format!("qemu-{}", self.name));
@@ -47,7 +52,7 @@ impl Architecture {
                 .output();
             emulator.is_ok() && self.libraries().join("lib/libc.so.6").exists()
         };
-        if name == env::consts::ARCH || is_installed() {
+        if self.is_native() || is_installed() {
             return Ok(());
         }
         Err(format!(
@@ -72,13 +77,17 @@ pub(crate) enum Linkage {
     Dynamic,
 }
 
-/// Builds the binary and returns its path.
+/// Builds the binary with these flags for rustc, and returns its path.
 ///
 /// zig is used as the C compiler and linker because it ships musl and old glibc versions for every
 /// architecture. With the system toolchain, the binary would require a glibc at least as new as
 /// that of the build machine. Rust's own linker brings a different C library, which is suspected of
 /// slowing down inserts.
-pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathBuf, BoxError> {
+pub(crate) fn build(
+    architecture: Architecture,
+    linked: Linkage,
+    flags: &[String],
+) -> Result<PathBuf, BoxError> {
     let name = architecture.name;
     let (target, asked) = match linked {
         Linkage::Static => {
@@ -90,13 +99,14 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
             (target.clone(), format!("{target}.{LIBC}"))
         }
     };
-    println!("== building for {asked}");
+    println!("== building for {asked} {}", flags.join(" "));
+    let flags = [flags, &remap_path_flags()].concat();
     let status = programs::builder("cargo-zigbuild".as_ref())
         .args(["build", "--locked", "--profile=dist", "--target", &asked])
         .args(["--package", "wallaby"])
         // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
         .env("CARGO_PROFILE_DIST_STRIP", "none")
-        .env("RUSTFLAGS", remap_path_flags())
+        .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
         .status();
     if !status.is_ok_and(|status| status.success()) {
         return Err(format!(
@@ -109,14 +119,14 @@ pub(crate) fn build(architecture: Architecture, linked: Linkage) -> Result<PathB
 
 /// Returns flags that strip the cargo registry prefix from source paths, so that the binary does
 /// not contain the home directory of the user who built it.
-fn remap_path_flags() -> String {
+fn remap_path_flags() -> Vec<String> {
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(env::var_os("HOME")?).join(".cargo")));
     let sources = home.map(|home| home.join("registry/src"));
     let registries = sources.and_then(|sources| fs::read_dir(sources).ok());
     let registries = registries.into_iter().flatten().filter_map(Result::ok);
     let shorter = registries.map(|it| format!("--remap-path-prefix={}/=", it.path().display()));
-    shorter.collect::<Vec<_>>().join(" ")
+    shorter.collect()
 }
 
 /// The supported architectures.

@@ -8,6 +8,7 @@
 //!
 //! Packages are built for the architectures given as arguments, as in `-- x86_64 aarch64`, or else
 //! for the host's. Every binary must pass a smoke test, under `qemu-user` if it is not native.
+//! A native binary is built twice, because its second build is guided by a [`profile`].
 //!
 //! This program is not in the `tools` package, because that would first compile the server's
 //! libraries and the test harness.
@@ -16,6 +17,8 @@ mod archive;
 mod binary;
 mod debian;
 mod files;
+mod node;
+mod profile;
 mod smoke_test;
 
 use std::env;
@@ -51,6 +54,9 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     architectures
         .iter()
         .try_for_each(|it| it.check_emulator())?;
+    if architectures.iter().any(|it| it.is_native()) {
+        profile::check_tools()?;
+    }
     let advisories = check::advisories::check()?;
     let directory = programs::root().join("target/packages");
     files::create(&directory)?;
@@ -59,10 +65,8 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     files::create(&directory)?;
     let mut packages = Vec::new();
     for architecture in architectures {
-        let static_binary = binary::build(architecture, Linkage::Static)?;
-        let linked = binary::build(architecture, Linkage::Dynamic)?;
-        smoke_test::check(architecture, &static_binary, &directory)?;
-        smoke_test::check(architecture, &linked, &directory)?;
+        let static_binary = build(architecture, Linkage::Static)?;
+        let linked = build(architecture, Linkage::Dynamic)?;
         let pages = &GeneratedDocs::write(architecture, &static_binary, &directory.join("pages"))?;
         packages.push(archive::pack(
             &directory,
@@ -77,6 +81,23 @@ fn release(named: impl Iterator<Item = String>) -> Result<String, BoxError> {
     files::write(&directory.join("SHA256SUMS"), &sums)?;
     files::remove(&directory.join("pages"))?;
     Ok(format!("{}\n{advisories}", sums.trim_end()))
+}
+
+/// Builds and tests one binary, and returns its path.
+fn build(architecture: Architecture, linkage: Linkage) -> Result<PathBuf, BoxError> {
+    let mut flags = Vec::new();
+    if architecture.is_native() {
+        let instrumented = binary::build(architecture, linkage, &["-Cprofile-generate".into()])?;
+        let profile = profile::record(&instrumented)?;
+        flags.push(format!("-Cprofile-use={}", profile.display()));
+    } else {
+        // Emulation would distort the batches and timeouts of a cluster.
+        let name = architecture.name;
+        println!("== no profile for {name}; a build on such a machine gives faster packages");
+    }
+    let binary = binary::build(architecture, linkage, &flags)?;
+    smoke_test::check(architecture, &binary)?;
+    Ok(binary)
 }
 
 /// The directories of the documentation that the binary generates.
