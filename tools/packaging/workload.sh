@@ -85,7 +85,7 @@ vector_search() {
 change_feed() {
     "$wallaby" changes enable --database tenant
     small_requests "$leader/d/tenant" 100
-    send 5 1 "$leader/d/tenant/db/changes?limit=5000"
+    send 5 1 "$leader/d/tenant/db/changes?from=start"
 }
 
 transfers() {
