@@ -7,7 +7,7 @@
 //! | Omitted | Reason |
 //! |---|---|
 //! | `mux`, `network`, `http.cluster` | nodes use QUIC, without multiplexer or connection pools |
-//! | `build.commit`, `build_time` | builds are reproducible |
+//! | `build.commit`, `build_time` | no time is recorded, and `wallaby version` has the commit |
 //! | `runtime.num_goroutine`, `version` | there is no Go runtime |
 //! | `store.raft.bolt`, `transport`, `protocol_version...` | specific to rqlite's Raft library |
 //! | `store.trailing_logs` | log retention is measured in bytes |

@@ -22,7 +22,8 @@ impl Node {
     /// Starts `command` on the data directory `data`, and waits until it reports readiness.
     pub(crate) fn start(command: &mut Command, data: &Path) -> Result<Self, BoxError> {
         let notices = data.with_extension("notices");
-        let socket = UnixDatagram::bind(&notices)?;
+        let socket = UnixDatagram::bind(&notices);
+        let socket = socket.map_err(|error| format!("{}: {error}", notices.display()))?;
         socket.set_read_timeout(Some(START_MAX))?;
         let http = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let raft = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
@@ -33,7 +34,8 @@ impl Node {
             .arg(data)
             .env("NOTIFY_SOCKET", &notices)
             .stdin(Stdio::null())
-            .spawn()?;
+            .spawn();
+        let process = process.map_err(|error| format!("{command:?}: {error}"))?;
         let node = Self {
             process,
             http,
@@ -44,7 +46,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Sends SIGTERM, and returns how long the node took to exit.
+    /// Sends SIGTERM, and returns how long the node took to exit. It must exit cleanly.
     pub(crate) fn stop(mut self, time_max: Duration) -> Result<Duration, BoxError> {
         run(Command::new("kill").arg(self.process.id().to_string()))?;
         let started = Instant::now();
@@ -53,6 +55,10 @@ impl Node {
                 return Err(format!("the node did not stop within {time_max:?}").into());
             }
             thread::sleep(Duration::from_millis(10));
+        }
+        let status = self.process.wait()?;
+        if !status.success() {
+            return Err(format!("the node failed with {status}").into());
         }
         Ok(started.elapsed())
     }
