@@ -37,8 +37,8 @@ pub enum Cause {
     #[error("the file has no rows")]
     Empty,
     #[error(
-        "the text is not {0}; name its encoding, such as --encoding windows-1252, or save the file \
-         as UTF-8"
+        "the text is not {0}; name its encoding, as in `wallaby import --encoding windows-1252` \
+         or `--encoding utf-16le`, or save the file as UTF-8"
     )]
     Encoding(String),
     #[error(
