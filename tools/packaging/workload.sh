@@ -9,14 +9,14 @@ leader=$2
 follower=$3
 export WALLABY_HOST=$leader
 
-download() {
+request() {
     curl --disable --no-progress-meter --fail --max-time 300 "$@"
 }
 
 # send COUNT CONNECTIONS URL [BODY]
 send() {
     # curl repeats a request for each number in the fragment, and does not send the fragment.
-    download --fail-early --parallel --parallel-immediate --parallel-max "$2" \
+    request --fail-early --parallel --parallel-immediate --parallel-max "$2" \
         --header 'Content-Type: application/json' ${4:+--data-binary "$4"} "$3#[1-$1]" >replies
     if grep --max-count=1 --only-matching '"error".\{0,200\}' replies >&2; then
         echo "workload: a request to $3 failed" >&2
@@ -97,7 +97,7 @@ transfers() {
         "$wallaby" export orders --output "orders_$format.$format"
         "$wallaby" import "orders_$format.$format"
     done
-    download --output backup.db "$leader/db/backup"
+    request --output backup.db "$leader/db/backup"
     send 1 1 "$leader/db/backup?fmt=sql&compress&tables=orders"
     "$wallaby" database create tenant
     "$wallaby" import --database tenant backup.db

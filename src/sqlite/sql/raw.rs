@@ -386,10 +386,11 @@ unsafe fn text_of(text: *const c_char) -> Option<String> {
         return None;
     }
     // SAFETY: guaranteed by the caller.
-    let text = unsafe { CStr::from_ptr(text) };
-    // The lossy conversion is several times slower, even for valid text.
-    let valid = text.to_str().map(str::to_owned);
-    Some(valid.unwrap_or_else(|_| text.to_string_lossy().into_owned()))
+    Some(
+        unsafe { CStr::from_ptr(text) }
+            .to_string_lossy()
+            .into_owned(),
+    )
 }
 
 /// # Safety

@@ -17,8 +17,8 @@ use super::leb128;
 use super::page::{PageNumber, PageSize};
 use super::patch::{self, PAGES_MAX};
 
-/// For an input as small as a page, zstd would also encode matches of 5 bytes. They save little,
-/// and in digits and identifiers they are so frequent that they can double the time.
+/// For an input as small as a page, zstd would also encode matches of 5 bytes. In digits and
+/// identifiers, those are so frequent that they can double the time, for a few percent of the size.
 const MATCH_BYTES_MIN: u32 = 6;
 
 /// Encodes a delta, page by page.
