@@ -2,15 +2,21 @@
 # The workload for which the compiler optimizes the packages. Code that it never runs is optimized
 # for size, so it should use every path whose speed matters.
 #
-# Usage, in an empty directory and on an empty cluster: workload.sh WALLABY LEADER_URL FOLLOWER_URL
+# Usage: workload.sh WALLABY LEADER_URL FOLLOWER_URL HTTPS_URL CERTIFICATE
+#
+# It writes files to the current directory. The cluster must be empty, and let everyone add users.
 set -euo pipefail
 wallaby=$1
 leader=$2
 follower=$3
+https=$4
+certificate=$5
 export WALLABY_HOST=$leader
+credentials=()
 
 request() {
-    curl --disable --no-progress-meter --fail --max-time 300 "$@"
+    curl --disable --no-progress-meter --fail --max-time 300 --cacert "$certificate" \
+        "${credentials[@]}" "$@"
 }
 
 # send COUNT CONNECTIONS URL [BODY]
@@ -51,6 +57,10 @@ small_requests() {
     send "$2" 8 "$1/db/query?level=none&q=SELECT+*+FROM+orders+LIMIT+50"
     send "$2" 8 "$1/v3/cursor" "{\"batch\":{\"steps\":[{\"stmt\":$(step "$read")}]}}"
     send "$2" 8 "$1/db/execute?queue" "[[\"$write\", 77]]"
+}
+
+# transactions URL COUNT
+transactions() {
     for _ in $(seq "$2"); do
         echo "BEGIN; SELECT price FROM orders WHERE id = $RANDOM;"
         echo "UPDATE orders SET price = price + 1 WHERE id = $RANDOM; COMMIT;"
@@ -88,7 +98,20 @@ vector_search() {
 change_feed() {
     "$wallaby" changes enable --database tenant
     small_requests "$leader/d/tenant" 100
+    transactions "$leader/d/tenant" 100
     send 5 1 "$leader/d/tenant/db/changes?from=start"
+}
+
+logins() {
+    local password token
+    password=$("$wallaby" user add app --perms query,execute --generate | sed -n 's/^Password: //p')
+    token=$("$wallaby" token create default)
+    local credentials=(--user "app:$password")
+    small_requests "$https" 100
+    send 3 1 "$https/db/query?level=none&q=SELECT+*+FROM+orders+LIMIT+20000"
+    credentials=(--oauth2-bearer "$token")
+    small_requests "$leader" 100
+    request --header 'Connection: close' "$https/readyz#[1-200]" "$leader/readyz#[1-200]" >replies
 }
 
 transfers() {
@@ -103,16 +126,20 @@ transfers() {
     "$wallaby" import --database tenant backup.db
 }
 
-"$wallaby" status --wait
+# `status --wait` would not end, because it warns that only one node has HTTPS.
+request --fail-early --retry 60 --retry-delay 1 {"$leader","$follower","$https"}/readyz >replies
 "$wallaby" shell "
     CREATE TABLE orders(id INTEGER PRIMARY KEY, name TEXT, price REAL, placed DATETIME, key BLOB);
     CREATE INDEX orders_by_name ON orders(name);
     CREATE TABLE events(id INTEGER PRIMARY KEY, number INTEGER, note TEXT);
-    INSERT INTO orders SELECT value, 'order \"' || hex(randomblob(12)) || '\"', value % 9973 / 100.0,
-        datetime(1700000000 + value * 60, 'unixepoch'), randomblob(16)
+    INSERT INTO orders SELECT value, 'order \"' || hex(randomblob(12)) || '\"',
+        value % 9973 / 100.0, datetime(1700000000 + value * 60, 'unixepoch'), randomblob(16)
         FROM generate_series(1, 100000)"
 small_requests "$leader" 400
+transactions "$leader" 400
 small_requests "$follower" 100
+transactions "$follower" 100
+logins
 large_results
 large_writes
 vector_search

@@ -13,7 +13,7 @@ use std::time::Duration;
 use check::scratch::Scratch;
 use check::{BoxError, programs};
 
-use super::files::{run, source};
+use super::files::{self, run, source};
 use super::node::Node;
 
 /// Checks that the programs for [`record`] are installed.
@@ -23,11 +23,14 @@ pub(crate) fn check_tools() -> Result<(), BoxError> {
     }
     let curl = run(Command::new("curl").arg("--version"));
     curl.map_err(|_| "curl is missing; on Debian: apt-get install curl")?;
+    let openssl = run(Command::new("openssl").arg("version"));
+    openssl.map_err(|_| "openssl is missing; on Debian: apt-get install openssl")?;
     Ok(())
 }
 
-/// Runs `tools/packaging/workload.sh` on three nodes of an instrumented binary. Returns the
-/// profile, which is removed when this process exits.
+/// Runs `tools/packaging/workload.sh` on three nodes of an instrumented binary, which have users
+/// and an encrypted archive, as in production. Returns the profile, which is removed when this
+/// process exits.
 pub(crate) fn record(binary: &Path) -> Result<PathBuf, BoxError> {
     println!("== recording a profile");
     let scratch = Scratch::open()?.disk;
@@ -43,23 +46,30 @@ pub(crate) fn record(binary: &Path) -> Result<PathBuf, BoxError> {
             .env("LLVM_PROFILE_FILE", counts.join("%m.profraw"));
         command
     };
-    let mut nodes: Vec<Node> = Vec::new();
-    for name in ["1", "2", "3"] {
-        let mut node = command(binary.as_os_str());
-        node.args(["-node-id", name]);
-        if let Some(leader) = nodes.first() {
-            node.args(["-join", &leader.raft.to_string()]);
-        }
-        nodes.push(Node::start(&mut node, &scratch.join(name))?);
-    }
-    run(command("bash".as_ref())
+    files::write(&scratch.join("users.json"), USERS)?;
+    run(command(binary.as_os_str()).args(["archive", "keygen", "archive.key"]))?;
+    run(command("openssl".as_ref()).args(CERTIFICATE_REQUEST.split(' ')))?;
+    let archive = format!("file://{}", scratch.join("archive").display());
+    let mut workload = command("bash".as_ref());
+    workload
         .arg(source("tools/packaging/workload.sh"))
-        .arg(binary)
-        .args(
-            nodes[..2]
-                .iter()
-                .map(|node| format!("http://{}", node.http)),
-        ))?;
+        .arg(binary);
+    let mut nodes: Vec<Node> = Vec::new();
+    for (name, scheme) in [("1", "http"), ("2", "http"), ("3", "https")] {
+        let mut node = command(binary.as_os_str());
+        node.args(["--node-id", name, "--auth", "users.json"]);
+        node.args(["--archive", &archive, "--archive-key", "archive.key"]);
+        if scheme == "https" {
+            node.args(["--http-cert", "server.crt", "--http-key", "server.key"]);
+        }
+        if let Some(leader) = nodes.first() {
+            node.args(["--join", &leader.raft.to_string()]);
+        }
+        let node = Node::start(&mut node, &scratch.join(name))?;
+        workload.arg(format!("{scheme}://{}", node.http));
+        nodes.push(node);
+    }
+    run(workload.arg("server.crt"))?;
     for node in nodes.into_iter().rev() {
         node.stop(STOP_MAX)?;
     }
@@ -75,4 +85,8 @@ fn merge_program() -> Result<PathBuf, BoxError> {
     Ok(Path::new(libraries.trim_end()).with_file_name("bin/llvm-profdata"))
 }
 
+/// The workload sends requests both with and without a login.
+const USERS: &str = r#"[{"username": "*", "perms": ["all"]}]"#;
+const CERTIFICATE_REQUEST: &str = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+    -keyout server.key -out server.crt -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1";
 const STOP_MAX: Duration = Duration::from_secs(60);
