@@ -114,6 +114,7 @@ impl RaftGroup {
 
         let member_changes = MemberChanges::new(
             &raft,
+            &store.log,
             &env.tasks,
             &quorum,
             &env.endpoint,

@@ -10,6 +10,9 @@
 //!    +-------------------------------------------------------+
 //!      the next request finds it closed, or the node is assigned to a cluster
 //! ```
+//!
+//! After a rejection, the next attempt starts with a pause. A rejection takes a whole TLS handshake
+//! on both nodes, so repeating it for each request would take the CPU from replication.
 
 use super::frame::{Priority, Role};
 use std::collections::BTreeMap;
@@ -21,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::dial::{
     Dialed, HANDSHAKE_INTERVAL, UDP_ADVICE, dial_any, no_handshake, resolve, unreachable,
@@ -313,12 +316,21 @@ impl Peer {
                 is_silent.then(|| unreachable(self.addr(), reason()))
             }
             LinkState::Down(failure) => failure.take(),
-            LinkState::Connecting(..) => None,
+            LinkState::Connecting(..) | LinkState::Rejected(_) => None,
+        };
+        let pause = match state {
+            LinkState::Rejected(at) => Some(*at + HANDSHAKE_INTERVAL),
+            _ => None,
         };
         let (sender, outcome) = watch::channel(None);
         *state = LinkState::Connecting(outcome.clone(), failure.clone());
         let attempt = connect(self.endpoint.clone(), self.link.clone(), sender);
-        self.endpoint.runtime.spawn(attempt);
+        self.endpoint.runtime.spawn(async move {
+            if let Some(end) = pause {
+                sleep_until(end).await;
+            }
+            attempt.await;
+        });
         (outcome, failure)
     }
 }
@@ -423,6 +435,8 @@ impl Link {
 enum LinkState {
     Connecting(watch::Receiver<Outcome>, Option<TransportError>),
     Down(Option<TransportError>),
+    /// Down, because a handshake failed at this time although the peer replied.
+    Rejected(Instant),
     Up(Live),
 }
 
@@ -480,7 +494,7 @@ async fn connect(endpoint: Arc<EndpointState>, link: Arc<Link>, sender: watch::S
         *state = match &outcome {
             Ok(live) => LinkState::Up(live.clone()),
             Err(error @ TransportError::Unreachable { .. }) => LinkState::Down(Some(error.clone())),
-            Err(_) => LinkState::Down(None),
+            Err(_) => LinkState::Rejected(Instant::now()),
         };
         sender.send_replace(Some(outcome));
         return;

@@ -207,3 +207,28 @@ fn new_leader_completes_interrupted_membership_change() {
         cluster.wait_converged();
     });
 }
+
+#[test]
+#[ignore = "long: cargo test-all"]
+fn node_votes_only_once_it_has_the_large_entries() {
+    simulated(|| {
+        let mut cluster = InProcessCluster::prepare(1, 1, |_| {});
+        cluster.start_node(0);
+        cluster.wait_ready();
+        let _ = cluster.commit(0, &["CREATE TABLE t(v)"]);
+        for _ in 0..16 {
+            let _ = cluster.commit(0, &["INSERT INTO t VALUES(randomblob(1000000))"]);
+        }
+        let written = cluster.status(0).last_log_index;
+        cluster.links().set_path(Path {
+            delay: Duration::from_millis(100),
+            datagram_bytes_max: usize::MAX,
+        });
+        cluster.start_node(1);
+        wait_members(&cluster, &[0], &ALL[..2]);
+        // From now on, every write waits until the second voter has all entries.
+        let missing = written.saturating_sub(cluster.status(1).last_log_index);
+        assert!(missing <= 4, "the new voter lacks {missing} MB");
+        cluster.wait_converged();
+    });
+}

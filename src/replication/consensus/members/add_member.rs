@@ -17,6 +17,7 @@ use crate::leadership::rounds;
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::raft::{Raft, leader_addr, membership, renew_lease};
+use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{Member, Membership, Role};
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
@@ -27,6 +28,7 @@ use wallaby_transport::Endpoint;
 /// Handles join requests and serializes membership changes.
 pub struct MemberChanges {
     raft: Raft,
+    log: Log,
     tasks: Tasks,
     quorum: Quorum,
     endpoint: Endpoint,
@@ -39,6 +41,7 @@ pub struct MemberChanges {
 impl MemberChanges {
     pub fn new(
         raft: &Raft,
+        log: &Log,
         tasks: &Tasks,
         quorum: &Quorum,
         endpoint: &Endpoint,
@@ -47,6 +50,7 @@ impl MemberChanges {
     ) -> Arc<Self> {
         Arc::new(Self {
             raft: raft.clone(),
+            log: log.clone(),
             tasks: tasks.clone(),
             quorum: quorum.clone(),
             endpoint: endpoint.clone(),
@@ -86,7 +90,7 @@ impl MemberChanges {
                 return Ok(reply);
             }
             // Catching up takes time proportional to the database size, so the lock is released.
-            if !wait_until_caught_up(&raft, id).await {
+            if !self.wait_until_caught_up(id).await {
                 return Ok(JoinReply::CatchingUp);
             }
             let _guard = self.change_lock.lock().await;
@@ -108,6 +112,24 @@ impl MemberChanges {
     /// Returns whether `id` is a member that is not being removed.
     pub fn is_member(&self, id: u64) -> bool {
         active_member(&membership(&self.raft), id).is_some()
+    }
+
+    /// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
+    pub(crate) async fn wait_until_caught_up(&self, id: u64) -> bool {
+        let mut metrics = self.raft.metrics();
+        let near = metrics.wait_until(|metrics| {
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|peers| peers.get(&id));
+            let matched = matched.copied().flatten().map_or(0, |id| id.index);
+            let applied = metrics.last_applied.map_or(0, |id| id.index);
+            matched > 0
+                && matched + CAUGHT_UP_ENTRIES >= metrics.last_log_index.unwrap_or(0)
+                && self.log.bytes_between(matched, applied) <= CAUGHT_UP_BYTES
+        });
+        let waited = tokio::time::timeout(CATCH_UP_TIMEOUT, near).await;
+        matches!(waited, Ok(Ok(_)))
     }
 
     /// Performs the steps of a join that precede catch-up. Returns the final reply, or `None` if
@@ -359,21 +381,6 @@ async fn confirm_removed(
     Ok(JoinReply::Removed)
 }
 
-/// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
-pub(crate) async fn wait_until_caught_up(raft: &Raft, id: u64) -> bool {
-    let mut metrics = raft.metrics();
-    let near = metrics.wait_until(|metrics| {
-        let matched = metrics
-            .replication
-            .as_ref()
-            .and_then(|peers| peers.get(&id));
-        let matched = matched.copied().flatten().map_or(0, |id| id.index);
-        matched + CAUGHT_UP_ENTRIES >= metrics.last_log_index.unwrap_or(0) && matched > 0
-    });
-    let waited = tokio::time::timeout(CATCH_UP_TIMEOUT, near).await;
-    matches!(waited, Ok(Ok(_)))
-}
-
 /// Changes the membership. With `retain`, removed voters remain as learners.
 pub(crate) async fn change(
     raft: &Raft,
@@ -393,3 +400,5 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum lag at which a learner becomes a voter: the batches of a few heartbeat intervals.
 const CAUGHT_UP_ENTRIES: u64 = 64;
+/// The size of the applied entries that it may lack. Once it votes, commits may wait for them.
+const CAUGHT_UP_BYTES: u64 = 4 << 20;

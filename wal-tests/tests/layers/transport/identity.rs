@@ -2,11 +2,12 @@
 //! and nodes without a cluster.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
 
 use bytes::Bytes;
 use wallaby_transport::{
-    Endpoint, EndpointOptions, GroupId, Peer, Priority, ProtocolVersion, Security, StreamHeader,
-    StreamRejection, TransportError, VersionRange,
+    DialerRole, Endpoint, EndpointOptions, GroupId, Peer, Priority, ProtocolVersion, Security,
+    StreamHeader, StreamRejection, TransportError, VersionRange,
 };
 
 use crate::transport::probe::{
@@ -66,6 +67,23 @@ async fn unexpected_node_id_is_rejected() {
         let anyone = alice.peer(&bob.local_addr().to_string(), None);
         echo(&anyone, b"whoever is there").await.unwrap();
         assert_eq!(anyone.remote().unwrap().node, BOB);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_node_pauses_between_handshakes() {
+    let (bob, _observed) = serving(&options(BOB, Security::Loopback));
+    let alice = Endpoint::bind(&options(ALICE, Security::Loopback)).unwrap();
+    alice.set_role(DialerRole::Leader);
+    let replaced = alice.peer(&bob.local_addr().to_string(), Some(BOB + 1));
+    let mut dials = Vec::new();
+    for _ in 0..3 {
+        rejection(&replaced).await;
+        dials.push(bob.last_misdirected_dial().unwrap().at);
+    }
+    for pair in dials.windows(2) {
+        let pause = pair[1] - pair[0];
+        assert!(pause >= Duration::from_millis(250), "{pause:?}");
     }
 }
 

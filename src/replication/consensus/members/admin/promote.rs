@@ -7,7 +7,7 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 
 use crate::error::MemberChangeError;
-use crate::members::add_member::{change, wait_until_caught_up};
+use crate::members::add_member::change;
 use crate::members::admin::MemberAdmin;
 use crate::raft::membership;
 use wallaby_raft_log::{Member, Role};
@@ -44,7 +44,7 @@ impl MemberAdmin {
             return Ok(());
         }
         // A voter counts toward the quorum, so a lagging voter could delay commits.
-        if !wait_until_caught_up(self.consensus.raft(), id).await {
+        if !self.member_changes.wait_until_caught_up(id).await {
             return Err(MemberChangeError::NotCaughtUp(name.to_owned()));
         }
         let voter = Member {

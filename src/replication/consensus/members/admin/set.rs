@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use crate::error::{MemberChangeError, StepDownError};
 use crate::leadership::successor::{Reason, choose};
-use crate::members::add_member::{change, wait_until_caught_up};
+use crate::members::add_member::change;
 use crate::members::admin::MemberAdmin;
 use crate::raft::membership;
 use wallaby_raft_log::{Member, Role};
@@ -41,7 +41,7 @@ impl MemberAdmin {
         let voters: BTreeSet<u64> = voters.map(|(id, _)| *id).collect();
         apply(ChangeMembers::AddNodes(wanted.clone())).await?;
         for id in voters.difference(&old_voters) {
-            while !wait_until_caught_up(self.consensus.raft(), *id).await {
+            while !self.member_changes.wait_until_caught_up(*id).await {
                 if self.transfers.needed().is_none() || !self.consensus.is_responsive(*id) {
                     return Err(MemberChangeError::NotCaughtUp(self.consensus.name_of(*id)));
                 }
