@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
@@ -40,7 +42,7 @@ impl CertificatePair {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect(WELL_FORMED);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
-        let key = KeyPair::generate().expect(WELL_FORMED);
+        let key = generate_key();
         Self {
             certificate: params.self_signed(&key).expect(WELL_FORMED).pem(),
             key: key.serialize_pem(),
@@ -72,7 +74,7 @@ impl CertificateAuthority {
         change(&mut params);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect(WELL_FORMED);
+        let key = generate_key();
         let certificate = params.self_signed(&key).expect(WELL_FORMED);
         Self {
             pem: certificate.pem(),
@@ -104,7 +106,7 @@ impl CertificateAuthority {
             .distinguished_name
             .push(DnType::CommonName, common_name);
         change(&mut params);
-        let key = KeyPair::generate().expect(WELL_FORMED);
+        let key = generate_key();
         let certificate = params.signed_by(&key, &self.issuer).expect(WELL_FORMED);
         CertificatePair {
             certificate: certificate.pem(),
@@ -283,6 +285,10 @@ pub fn expires_in(days: i32) -> impl FnOnce(&mut CertificateParams) {
 pub fn expires_soon(params: &mut CertificateParams) {
     let end = UNIX_EPOCH.elapsed().unwrap_or_default() + Duration::from_secs(6);
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + end;
+}
+
+fn generate_key() -> KeyPair {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect(WELL_FORMED)
 }
 
 fn text(path: &Path) -> &str {

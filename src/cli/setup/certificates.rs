@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData as _, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData as _, date_time_ymd,
 };
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -32,7 +32,7 @@ impl Authority {
         let (key_file, file) = (dir.join("ca.key"), dir.join("ca.crt"));
         let key = match private_file::read(&key_file)? {
             Some(text) => parse_key(&key_file, &text)?,
-            None => KeyPair::generate()?,
+            None => generate_key()?,
         };
         private_file::write(&key_file, &key.serialize_pem())?;
         let name = format!("Wallaby CA {:.8}", password::generate()?);
@@ -102,6 +102,11 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
+}
+
+/// Every client accepts P-256, and its handshakes are several times cheaper than those of P-384.
+pub(super) fn generate_key() -> Result<KeyPair, SetupError> {
+    Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
 }
 
 /// Parses the private key that is the `text` of `file`.

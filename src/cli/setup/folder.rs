@@ -2,9 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rcgen::KeyPair;
-
-use super::certificates::parse_key;
+use super::certificates::{generate_key, parse_key};
 use super::error::SetupError;
 use super::host::Host;
 use super::originals::Originals;
@@ -102,7 +100,7 @@ impl Folder {
         let key = if let Some(text) = key {
             parse_key(&key_file, &text)?
         } else {
-            let key = KeyPair::generate()?;
+            let key = generate_key()?;
             self.changes.push(("http.key", key.serialize_pem()));
             key
         };

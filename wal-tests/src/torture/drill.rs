@@ -3,7 +3,8 @@
 //! A round injects lasting faults, polls the status, and tests a promise at the first moment that
 //! the status makes it, whether or not the faults have ended. The status gets 10 s to notice a
 //! fault, and no time to notice a restart or a wipe. Conversely, the status must be healthy without
-//! faults, and within 60 s after they end. Every violation is a panic, which keeps the logs.
+//! faults, and within 60 s after they end or after the last step of a repair. Every violation is a
+//! panic, which keeps the logs.
 
 mod application;
 mod data_mistakes;
@@ -321,6 +322,7 @@ impl Drill {
         let began = self.recovering_since.unwrap_or_else(Instant::now);
         let mut since = began;
         let mut restarted = BTreeSet::new();
+        let mut repair_steps = BTreeSet::new();
         loop {
             if let Some(pledge) = self.poll(promise, false) {
                 if self.recovering_since.take().is_some() {
@@ -337,6 +339,12 @@ impl Drill {
             for problem in problems.unwrap_or_default() {
                 // The duration of a restore depends on the machine, and a restart begins it again.
                 if problem["check"] == "auto_restore" && began.elapsed() < RESTORE_MAX {
+                    since = Instant::now();
+                }
+                // So does that of a repair, which changes the list of incomplete databases.
+                if problem["check"] == "redundant"
+                    && repair_steps.insert(problem["databases"].to_string())
+                {
                     since = Instant::now();
                 }
                 let remedy = problem["remedy"].as_str().unwrap_or_default();

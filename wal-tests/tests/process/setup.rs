@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rcgen::{CertificateParams, Issuer, KeyPair};
+use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustix::process::Signal;
 use serde_json::Value;
 use wal_tests::certificates::CertificateAuthority;
@@ -69,6 +69,17 @@ fn start(dir: &Path, host: &Value) -> Process {
         .args(["serve", "-config", "wallaby.toml", "data"])
         .current_dir(&machine);
     Process::spawn(command, &machine.join("log"))
+}
+
+#[test]
+fn keys_use_the_curve_with_cheap_handshakes() {
+    let scratch = scratch::on_disk();
+    setup(scratch.path(), "--archive s3://bucket/prod db1.internal");
+    let files = files(&scratch.path().join("prod"));
+    for name in ["ca.key", "db1.internal/http.key"] {
+        let key = KeyPair::from_pem(&files[name]).unwrap();
+        assert_eq!(key.algorithm(), &PKCS_ECDSA_P256_SHA256, "{name}");
+    }
 }
 
 #[test]
