@@ -75,7 +75,10 @@ large_results() {
     "$wallaby" shell --table 'SELECT * FROM orders LIMIT 20000' >/dev/null
     "$wallaby" shell --csv 'SELECT * FROM orders LIMIT 20000' >/dev/null
     "$wallaby" shell "SELECT count(*), sum(instr(name, 'A')), max(replace(name, 'A', 'B'))
-        FROM orders WHERE name LIKE '%A%' OR name REGEXP 'B[0-9]+C'"
+        FROM orders WHERE name LIKE '%ABC%' OR name LIKE '%A%' OR name REGEXP 'B[0-9]+C'"
+    read='SELECT randomblob(1000) FROM generate_series(?, 5000)'
+    send 3 1 "$leader/db/query" "[[\"$read\", 77]]"
+    send 3 1 "$leader/v3/pipeline" "$(pipeline "$read")"
 }
 
 large_writes() {
@@ -121,6 +124,8 @@ transfers() {
         "$wallaby" import "orders_$format.$format"
     done
     request --output backup.db "$leader/db/backup"
+    "$wallaby" inspect verify backup.db
+    "$wallaby" restore backup.db --tables orders --yes
     send 1 1 "$leader/db/backup?fmt=sql&compress&tables=orders"
     "$wallaby" database create tenant
     "$wallaby" import --database tenant backup.db
