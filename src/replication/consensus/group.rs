@@ -112,15 +112,7 @@ impl RaftGroup {
         started.map_err(|error| Error::Raft(error.to_string()))?;
         store.view.set(known_membership(&raft));
 
-        let member_changes = MemberChanges::new(
-            &raft,
-            &store.log,
-            &env.tasks,
-            &quorum,
-            &env.endpoint,
-            raft_id,
-            &env.counters,
-        );
+        let member_changes = MemberChanges::new(env, &raft, &store.log, &quorum, raft_id);
         let consensus = Consensus::new(env, store, raft, membership, &quorum, &addresses);
         let guard = RollbackGuard::open(env, store, &consensus, &addresses).await;
         let elections = Elections::new(env, store, &consensus, &guard);

@@ -3,8 +3,8 @@
 //! A round injects lasting faults, polls the status, and tests a promise at the first moment that
 //! the status makes it, whether or not the faults have ended. The status gets 10 s to notice a
 //! fault, and no time to notice a restart or a wipe. Conversely, the status must be healthy without
-//! faults, and within 60 s after they end or after the last step of a repair. Every violation is a
-//! panic, which keeps the logs.
+//! faults, and within 60 s after they end. A restore or a repair that is under way gets up to 120 s
+//! more. Every violation is a panic, which keeps the logs.
 
 mod application;
 mod data_mistakes;
@@ -338,13 +338,11 @@ impl Drill {
             let problems = self.last_health["problems"].as_array().cloned();
             for problem in problems.unwrap_or_default() {
                 // The duration of a restore depends on the machine, and a restart begins it again.
-                if problem["check"] == "auto_restore" && began.elapsed() < RESTORE_MAX {
-                    since = Instant::now();
-                }
-                // So does that of a repair, which changes the list of incomplete databases.
-                if problem["check"] == "redundant"
-                    && repair_steps.insert(problem["databases"].to_string())
-                {
+                // A repair takes a step whenever the list of incomplete databases changes.
+                let is_working = problem["check"] == "auto_restore"
+                    || (problem["check"] == "redundant"
+                        && repair_steps.insert(problem["databases"].to_string()));
+                if is_working && began.elapsed() < RESTORE_MAX {
                     since = Instant::now();
                 }
                 let remedy = problem["remedy"].as_str().unwrap_or_default();

@@ -212,7 +212,9 @@ fn new_leader_completes_interrupted_membership_change() {
 #[ignore = "long: cargo test-all"]
 fn node_votes_only_once_it_has_the_large_entries() {
     simulated(|| {
-        let mut cluster = InProcessCluster::prepare(1, 1, |_| {});
+        let mut cluster = InProcessCluster::prepare(1, 1, |options| {
+            options.database.replication_window_bytes = 4 << 20;
+        });
         cluster.start_node(0);
         cluster.wait_ready();
         let _ = cluster.commit(0, &["CREATE TABLE t(v)"]);

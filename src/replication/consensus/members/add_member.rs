@@ -14,11 +14,13 @@ use openraft::async_runtime::WatchReceiver as _;
 
 use crate::error::{MemberChangeError, ProposeError};
 use crate::leadership::rounds;
+use crate::members::match_index;
 use crate::peers::quorum::Quorum;
 use crate::peers::wire::{Greeting, JoinReply, JoinRequest};
 use crate::raft::{Raft, leader_addr, membership, renew_lease};
 use wallaby_raft_log::log::Log;
 use wallaby_raft_log::{Member, Membership, Role};
+use wallaby_runtime::environment::Environment;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::status::counters::{Counters, NodeCounter};
 use wallaby_runtime::tasks::Tasks;
@@ -29,6 +31,8 @@ use wallaby_transport::Endpoint;
 pub struct MemberChanges {
     raft: Raft,
     log: Log,
+    /// The size of the entries that may be in flight to a member.
+    window_bytes: u64,
     tasks: Tasks,
     quorum: Quorum,
     endpoint: Endpoint,
@@ -40,22 +44,21 @@ pub struct MemberChanges {
 
 impl MemberChanges {
     pub fn new(
+        env: &Environment,
         raft: &Raft,
         log: &Log,
-        tasks: &Tasks,
         quorum: &Quorum,
-        endpoint: &Endpoint,
         raft_id: u64,
-        counters: &Arc<Counters<NodeCounter>>,
     ) -> Arc<Self> {
         Arc::new(Self {
             raft: raft.clone(),
             log: log.clone(),
-            tasks: tasks.clone(),
+            window_bytes: env.options.replication_window_bytes as u64,
+            tasks: env.tasks.clone(),
             quorum: quorum.clone(),
-            endpoint: endpoint.clone(),
+            endpoint: env.endpoint.clone(),
             raft_id,
-            counters: Arc::clone(counters),
+            counters: Arc::clone(&env.counters),
             change_lock: tokio::sync::Mutex::default(),
         })
     }
@@ -115,18 +118,16 @@ impl MemberChanges {
     }
 
     /// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
+    ///
+    /// Once it votes, commits may wait for all that it lacks, so the size counts too.
     pub(crate) async fn wait_until_caught_up(&self, id: u64) -> bool {
         let mut metrics = self.raft.metrics();
         let near = metrics.wait_until(|metrics| {
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|peers| peers.get(&id));
-            let matched = matched.copied().flatten().map_or(0, |id| id.index);
+            let matched = match_index::of(metrics, id).unwrap_or(0);
             let applied = metrics.last_applied.map_or(0, |id| id.index);
             matched > 0
                 && matched + CAUGHT_UP_ENTRIES >= metrics.last_log_index.unwrap_or(0)
-                && self.log.bytes_between(matched, applied) <= CAUGHT_UP_BYTES
+                && self.log.bytes_between(matched, applied) <= self.window_bytes
         });
         let waited = tokio::time::timeout(CATCH_UP_TIMEOUT, near).await;
         matches!(waited, Ok(Ok(_)))
@@ -398,7 +399,5 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum lag at which a learner becomes a voter: the batches of a few heartbeat intervals.
+/// How many entries a new voter may lack: the batches of a few heartbeat intervals.
 const CAUGHT_UP_ENTRIES: u64 = 64;
-/// The size of the applied entries that it may lack. Once it votes, commits may wait for them.
-const CAUGHT_UP_BYTES: u64 = 4 << 20;

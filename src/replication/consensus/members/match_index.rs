@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver as _;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::Consensus;
 use crate::raft::Raft;
+use wallaby_raft_log::TypeConfig;
 use wallaby_runtime::peers::call::call;
 use wallaby_runtime::request;
 
@@ -22,13 +24,18 @@ pub struct MatchIndex {
     term: u64,
 }
 
+/// The match index of a member, if this node leads.
+pub(crate) fn of(metrics: &RaftMetrics<TypeConfig>, node: u64) -> Option<u64> {
+    let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
+    Some(matched.map_or(0, |matched| matched.index))
+}
+
 /// Serves a peer's request.
 pub fn serve(raft: &Raft, MatchIndexRequest(node): MatchIndexRequest) -> Option<MatchIndex> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    let matched = metrics.replication.as_ref()?.get(&node).copied().flatten();
     Some(MatchIndex {
-        index: matched.map_or(0, |matched| matched.index),
+        index: of(&metrics, node)?,
         term: metrics.current_term,
     })
 }

@@ -11,6 +11,7 @@ use crate::error::{MemberChangeError, StepDownError};
 use crate::leadership::successor::{Reason, choose};
 use crate::members::add_member::change;
 use crate::members::admin::MemberAdmin;
+use crate::members::match_index;
 use crate::raft::membership;
 use wallaby_raft_log::{Member, Role};
 
@@ -41,11 +42,7 @@ impl MemberAdmin {
         let voters: BTreeSet<u64> = voters.map(|(id, _)| *id).collect();
         apply(ChangeMembers::AddNodes(wanted.clone())).await?;
         for id in voters.difference(&old_voters) {
-            while !self.member_changes.wait_until_caught_up(*id).await {
-                if self.transfers.needed().is_none() || !self.consensus.is_responsive(*id) {
-                    return Err(MemberChangeError::NotCaughtUp(self.consensus.name_of(*id)));
-                }
-            }
+            self.wait_for_learner(*id).await?;
         }
         // Any of the new voters may be the next leader, and may have caught up from a snapshot. Let
         // the readers of this log get the entries that such a voter lacks.
@@ -88,6 +85,21 @@ impl MemberAdmin {
             ChangeMembers::SetNodes(wanted),
         ]))
         .await
+    }
+
+    /// Waits until a learner has caught up. Fails once it receives neither entries nor a snapshot.
+    async fn wait_for_learner(&self, id: u64) -> Result<(), MemberChangeError> {
+        let matched = || match_index::of(&self.consensus.raft().metrics().borrow_watched(), id);
+        loop {
+            let before = matched();
+            if self.member_changes.wait_until_caught_up(id).await {
+                return Ok(());
+            }
+            let is_receiving = matched() > before || self.transfers.needed().is_some();
+            if !is_receiving || !self.consensus.is_responsive(id) {
+                return Err(MemberChangeError::NotCaughtUp(self.consensus.name_of(id)));
+            }
+        }
     }
 
     /// Records new addresses, unless another change is in progress. The caller repeats the call.
