@@ -104,7 +104,7 @@ impl Authority {
     }
 }
 
-/// TLS 1.3 requires P-256, and its handshakes are several times cheaper than those of P-384.
+/// Generates a P-256 key, which all TLS 1.3 clients support. P-384 makes handshakes slower.
 pub(super) fn generate_key() -> Result<KeyPair, SetupError> {
     Ok(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?)
 }

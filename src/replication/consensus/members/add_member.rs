@@ -119,7 +119,7 @@ impl MemberChanges {
 
     /// Waits until a learner's log is close to the leader's. Returns `false` on timeout.
     ///
-    /// Once it votes, commits may wait for all that it lacks, so the size counts too.
+    /// The lag is limited in bytes as well as entries, because commits may wait for a new voter.
     pub(crate) async fn wait_until_caught_up(&self, id: u64) -> bool {
         let mut metrics = self.raft.metrics();
         let near = metrics.wait_until(|metrics| {
