@@ -212,6 +212,8 @@ impl Syntax {
 
 /// The offset of the first NUL, or of two bytes that may be `pair` in any case. In most texts, one
 /// character is too frequent to skip much.
+// Inlined into the matcher, a profile-guided build does not vectorize the loop.
+#[inline(never)]
 fn bytes_before_pair(text: &[u8], pair: [u8; 2]) -> usize {
     const CASE_BIT: u8 = b'a' ^ b'A';
     const BLOCK_BYTES: usize = 16;
