@@ -79,6 +79,10 @@ static int wallaby_demote_instructions(VdbeOp *instructions, int count) {
  */
 int wallaby_demote_rollback(sqlite3_stmt *statement) {
     Vdbe *program = (Vdbe *)statement;
+    /* The first step would replace an expired program. It also reports a failure to do so. */
+    if (program->expired && sqlite3Reprepare(program) != SQLITE_OK) {
+        return 0;
+    }
     int has_rollback = wallaby_demote_instructions(program->aOp, program->nOp);
     for (SubProgram *trigger = program->pProgram; trigger != 0; trigger = trigger->pNext) {
         has_rollback |= wallaby_demote_instructions(trigger->aOp, trigger->nOp);

@@ -251,7 +251,8 @@ impl Prepared {
     }
 
     /// Makes the conflicts that would roll back the transaction abort only the statement, whether
-    /// the ROLLBACK is in the statement, a table or a trigger. It must not be running.
+    /// the ROLLBACK is in the statement, a table or a trigger. It must not be running. Like a step,
+    /// this compiles the statement again if a binding or a change of the schema has expired it.
     pub(crate) fn demote_rollback(&mut self) {
         // SAFETY: the statement is live, and no other thread uses it.
         self.is_demoted |= unsafe { wallaby_demote_rollback(self.statement.as_ptr()) } != 0;

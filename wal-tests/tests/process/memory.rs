@@ -294,21 +294,18 @@ fn schema_is_bounded_and_queries_succeed_at_its_limit() {
     assert!(is_rejected(execute(&format!("BEGIN; {view}; COMMIT"))));
     // After a few refusals, a request gets no more attempts until it drops something.
     let small = "CREATE TABLE IF NOT EXISTS t(v)";
-    let texts = json!([
-        view,
-        small,
-        view,
-        view,
-        small,
-        "DROP TABLE IF EXISTS absent",
-        small
-    ]);
+    let absent = "DROP TABLE IF EXISTS absent";
+    let (present, again) = ("DROP VIEW v0", large_view(0));
+    let texts = json!([view, small, view, view, absent, small, present, again]);
     let body = texts.to_string();
     let response = client().post(address, "/db/execute", "application/json", body.as_bytes());
     let response: Value = serde_json::from_str(&response.unwrap().body).unwrap();
     let results = response["results"].as_array().unwrap().iter();
     let rejected = Vec::from_iter(results.map(|result| is_rejected(result.to_string())));
-    assert_eq!(rejected, [true, false, true, true, true, false, false]);
+    assert_eq!(
+        rejected,
+        [true, false, true, true, false, true, false, false]
+    );
     let column = format!(
         "ALTER TABLE t ADD COLUMN c DEFAULT '{}'",
         "x".repeat(200_000)

@@ -19,7 +19,7 @@ use crate::guard::limits::{Limits, USUAL_CACHE_KIB};
 use crate::guard::value_limit::VALUE_BYTES_MAX;
 use crate::guard::watchdog;
 use crate::raw;
-use wallaby_pages::Error;
+use wallaby_pages::{Error, LargeCachePermit};
 
 /// The approximate number of VDBE instructions between calls of the progress handler.
 const PROGRESS_INSTRUCTIONS: std::ffi::c_int = 10_000;
@@ -108,15 +108,19 @@ pub(crate) fn configure(
     connection.execute_batch("PRAGMA cell_size_check = ON; PRAGMA mmap_size = 0;")?;
     connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; PRAGMA journal_mode = MEMORY;")?;
     connection.execute_batch("PRAGMA synchronous = OFF;")?;
-    // Checking an upload looks each row up in each index. No account limits this connection, so
-    // further loads get the usual cache once a quarter of the heap is in use.
-    let heap_bytes_max = wallaby_pages::heap_bytes_max().unwrap_or(0);
-    let is_large = origin == Origin::Received && wallaby_pages::heap_bytes() < heap_bytes_max / 4;
-    if let Some(bytes) = wallaby_pages::large_cache_bytes().filter(|_| is_large) {
-        connection.execute_batch(&format!("PRAGMA cache_size = -{USUAL_CACHE_KIB}"))?;
-        raw::set_page_cache(&connection, bytes);
-    }
     Ok(connection)
+}
+
+/// Gives a private connection a large page cache. It must close before the permit is dropped.
+pub(crate) fn enlarge_cache(
+    connection: &Connection,
+    _permit: &LargeCachePermit,
+) -> Result<(), Error> {
+    if let Some(bytes) = wallaby_pages::large_cache_bytes() {
+        connection.execute_batch(&format!("PRAGMA cache_size = -{USUAL_CACHE_KIB}"))?;
+        raw::set_page_cache(connection, bytes);
+    }
+    Ok(())
 }
 
 /// Gives a private connection the functions of the live ones, and interrupts its statements once

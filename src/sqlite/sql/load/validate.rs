@@ -33,7 +33,7 @@ use crate::load::violations::ForeignKeyError;
 use crate::schema::schema_size::{self, SchemaTooLarge};
 use crate::schema::shadow_dependents;
 use crate::schema::strings;
-use wallaby_pages::Error;
+use wallaby_pages::{Error, LargeCachePermit};
 
 /// The first 16 bytes of every SQLite database.
 pub const MAGIC: &[u8; 16] = b"SQLite format 3\0";
@@ -168,13 +168,9 @@ pub fn validate(
 ) -> Result<ValidatedFile, ValidationError> {
     let mut header = Header::read(path)?;
     private::set_journal_mode(path, JournalMode::Delete).map_err(ValidationError::Internal)?;
-    // Opening parses the schema.
-    let open = || match private::open(path, Origin::Received, extensions, timeout) {
-        Err(Error::Sqlite(error)) if error.sqlite_error_code() == Some(ErrorCode::OutOfMemory) => {
-            Err(SchemaTooLarge.into())
-        }
-        opened => opened.map_err(from_database_error),
-    };
+    // The check looks each row up in each index.
+    let large_cache = wallaby_pages::permit_large_cache();
+    let open = || open_upload(path, large_cache.as_ref(), extensions, timeout);
     let connection = open()?;
     schema_size::check(&connection)?;
     check_object_types(&connection)?;
@@ -221,6 +217,28 @@ pub fn validate(
             .map_err(|source| ValidationError::Internal(Error::io("read", converted, source)))?,
         notices,
     })
+}
+
+fn open_upload(
+    path: &Path,
+    large_cache: Option<&LargeCachePermit>,
+    extensions: &Extensions,
+    timeout: Duration,
+) -> Result<Connection, ValidationError> {
+    let open = || {
+        let connection = private::open(path, Origin::Received, extensions, timeout)?;
+        if let Some(permit) = large_cache {
+            private::enlarge_cache(&connection, permit)?;
+        }
+        Ok(connection)
+    };
+    // Opening parses the schema.
+    match open() {
+        Err(Error::Sqlite(error)) if error.sqlite_error_code() == Some(ErrorCode::OutOfMemory) => {
+            Err(SchemaTooLarge.into())
+        }
+        opened => opened.map_err(from_database_error),
+    }
 }
 
 /// Whether a database with pages of `page_bytes` cannot take the pages of this file as they are.

@@ -8,35 +8,54 @@
 use rusqlite::{Connection, ffi};
 
 use crate::failure::Failure;
+use crate::schema::shadow_tables::ShadowTables;
 use crate::schema::{each_row, shadow_tables, text_of};
 use crate::text::tokens::{Keyword, Tokens, keyword};
 
 /// Checks all of the schema `main` or `temp`.
 pub(crate) fn check(connection: &Connection, schema: &str) -> Result<(), Failure> {
-    check_objects(connection, schema, "")
+    check_objects(connection, schema, &shadow_tables(connection, schema)?, "")
 }
 
 /// Checks what the statement `sql` can have changed. An ordinary CREATE adds one object. A virtual
 /// table or an ALTER can also affect older ones, because a foreign key may precede its parent.
 pub(crate) fn check_after(connection: &Connection, schema: &str, sql: &str) -> Result<(), Failure> {
+    check_after_with(connection, schema, &shadow_tables(connection, schema)?, sql)
+}
+
+/// Like [`check_after`], for a caller that knows the shadow tables of the schema.
+pub(crate) fn check_after_with(
+    connection: &Connection,
+    schema: &str,
+    shadows: &ShadowTables,
+    sql: &str,
+) -> Result<(), Failure> {
     let is_create = Tokens::new(sql)
         .next()
         .is_some_and(|token| token.is_word("CREATE"));
     if is_create && keyword(sql) == Keyword::Define {
-        return check_objects(connection, schema, "ORDER BY rowid DESC LIMIT 1");
+        let newest = format!(
+            "AND rowid = (SELECT rowid FROM {schema}.sqlite_schema WHERE sql NOT NULL \
+             ORDER BY rowid DESC LIMIT 1)"
+        );
+        return check_objects(connection, schema, shadows, &newest);
     }
-    check(connection, schema)
+    check_objects(connection, schema, shadows, "")
 }
 
-fn check_objects(connection: &Connection, schema: &str, limit: &str) -> Result<(), Failure> {
-    let shadows = shadow_tables(connection, schema)?;
+fn check_objects(
+    connection: &Connection,
+    schema: &str,
+    shadows: &ShadowTables,
+    condition: &str,
+) -> Result<(), Failure> {
     if shadows.is_empty() {
         return Ok(());
     }
     let objects = format!(
         "SELECT lower(type), name, tbl_name, sql FROM {schema}.sqlite_schema WHERE sql NOT NULL \
          AND (lower(type) IN ('index', 'trigger') \
-         OR rootpage > 0 AND instr(upper(sql), 'REFERENCES')) {limit}"
+         OR rootpage > 0 AND instr(upper(sql), 'REFERENCES')) {condition}"
     );
     each_row(connection, objects, |row| {
         let [kind, name, table, sql] = [0, 1, 2, 3].map(|column| text_of(row, column));

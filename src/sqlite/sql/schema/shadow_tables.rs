@@ -9,7 +9,7 @@ use crate::text::tokens::{Token, Tokens};
 
 /// The name of each shadow table in lower case, with the name of its virtual table. FTS3 creates
 /// one of its tables on demand, so a name may not exist yet.
-#[derive(Debug, Default, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct ShadowTables {
     owners: BTreeMap<String, String>,
     /// Whether the module of a virtual table is not built in, and so may claim any new table.

@@ -87,9 +87,6 @@ pub(super) fn run(
         scope,
     };
     run.bind()?;
-    if matches!(run.executor.may_abort, MayAbort::NotForConflicts) && !scope.rows.is_session() {
-        run.prepared.demote_rollback();
-    }
     let undo = run.choose_undo(rows);
     if undo == Undo::Savepoint {
         let opened = run.executor.control.open_savepoint();
@@ -185,7 +182,12 @@ impl Run<'_> {
         self.executor.guard.set_running(mode);
         self.executor.counters.publish(connection);
         let limit = self.single.value_limit;
+        let demotes = matches!(self.executor.may_abort, MayAbort::NotForConflicts)
+            && !self.scope.rows.is_session();
         let result = limit.apply(connection, &self.executor.limits, || {
+            if demotes {
+                self.prepared.demote_rollback();
+            }
             result_rows::run(self.prepared, rows, space)
         });
         let guard = &self.executor.guard;

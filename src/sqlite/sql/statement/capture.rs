@@ -112,9 +112,7 @@ impl Executor {
         let is_checked = text.1.kind != RequestKind::Query && (is_create || is_verb("ALTER"));
         self.guard.protection.lock().check_definition(&sql)?;
         let is_temporary = |token: Token<'_>| token.is_word("TEMP") || token.is_word("TEMPORARY");
-        if !is_create {
-            self.schema_check.forget_refusals();
-        } else if !Tokens::new(&sql).nth(1).is_some_and(is_temporary) {
+        if is_create && !Tokens::new(&sql).nth(1).is_some_and(is_temporary) {
             let request = self.control.schema_log.request;
             self.schema_check.admit_growth(request)?;
         }
@@ -151,6 +149,9 @@ impl Executor {
             }
             self.control.release_savepoint()?;
         }
+        if has_changed && !is_create {
+            self.schema_check.forget_refusals();
+        }
         if has_changed {
             self.control.schema_log.record(&sql);
         }
@@ -162,10 +163,8 @@ impl Executor {
         let request = self.control.schema_log.request;
         let checked = schema_size::check_within(connection, &self.guard.heap);
         checked.inspect_err(|_| self.schema_check.note_refusal(request))?;
-        if self.protection.lacks_shadows(&self.guard) {
-            return Ok(());
-        }
-        shadow_dependents::check_after(connection, "main", sql)
+        let shadows = self.protection.main_shadows(connection, &self.guard)?;
+        shadow_dependents::check_after_with(connection, "main", &shadows, sql)
     }
 
     /// SQLite's schema cookie, or `None` if it cannot be read.

@@ -44,7 +44,9 @@ pub(super) struct ProtectionUpdater {
     version: Option<String>,
     read_version: Option<Prepared>,
     watches_temp: bool,
-    /// Whether the open transaction may have created, renamed or dropped a virtual table.
+    /// Whether a statement may just have created, renamed or dropped a virtual table.
+    is_outdated: bool,
+    /// Whether the open transaction has done so. Any statement may then roll that back.
     has_other_tables: bool,
     /// Names an object that [`shadow_dependents`] rejects, but that a mount has created.
     unsafe_object: Option<Failure>,
@@ -78,13 +80,25 @@ impl ProtectionUpdater {
         self.version = None;
     }
 
-    /// Whether the main schema is known to have no shadow tables, also after the last definition.
-    pub(super) fn lacks_shadows(&self, guard: &Guard) -> bool {
-        let main = &guard.protection.lock().main;
+    /// The shadow tables of the main schema, also after a definition.
+    pub(super) fn main_shadows(
+        &self,
+        connection: &Connection,
+        guard: &Guard,
+    ) -> Result<ShadowTables, Failure> {
+        if self.knows_main(guard) {
+            return Ok(guard.protection.lock().main.clone());
+        }
+        shadow_tables(connection, "main")
+    }
+
+    /// Whether the definitions of the open transaction have left the shadow tables as they were.
+    /// Reading takes a pass over the schema, which a migration must not repeat for each CREATE.
+    fn knows_main(&self, guard: &Guard) -> bool {
         self.due == Due::EveryStatement
+            && !self.is_outdated
             && !self.has_other_tables
-            && main.is_empty()
-            && !main.has_extension
+            && !guard.protection.lock().main.has_extension
     }
 
     /// Whether the temporary schema may have virtual tables.
@@ -95,7 +109,7 @@ impl ProtectionUpdater {
     /// Notes that a statement may have changed a schema.
     pub(super) fn note_definition(&mut self, keyword: Keyword, is_create: bool) {
         if self.due != Due::Never {
-            self.has_other_tables |= !is_create || keyword == Keyword::DefineVirtual;
+            self.is_outdated |= !is_create || keyword == Keyword::DefineVirtual;
             self.due = Due::EveryStatement;
             self.version = None;
             self.watches_temp |= keyword == Keyword::DefineVirtual;
@@ -115,11 +129,7 @@ impl ProtectionUpdater {
         guard.set_mode(Mode::Server);
         let version = Some(self.read_version(connection)?);
         let is_new = version != self.version;
-        // Reading takes a pass over the schema, which a migration must not repeat for each CREATE.
-        let is_known = self.due == Due::EveryStatement
-            && !self.has_other_tables
-            && self.unsafe_object.is_none()
-            && !guard.protection.lock().main.has_extension;
+        let is_known = self.knows_main(guard) && self.unsafe_object.is_none();
         let main = (is_new && !is_known).then(|| shadow_tables(connection, "main"));
         let main = main.transpose()?;
         // The writer's own definitions are checked one by one.
@@ -146,6 +156,8 @@ impl ProtectionUpdater {
         let has_changed = is_new || protection.temp != temp;
         protection.temp = temp;
         if let Some(main) = main {
+            self.has_other_tables |= self.due == Due::EveryStatement && main != protection.main;
+            self.is_outdated = false;
             protection.main = main;
         }
         Ok(has_changed)

@@ -25,7 +25,8 @@ pub(super) struct SchemaCheck {
 impl SchemaCheck {
     /// Fails once `request` has passed the limit a few times. Each attempt loads the whole schema.
     pub(super) fn admit_growth(&self, request: usize) -> Result<(), SchemaTooLarge> {
-        if self.refusals == (request, REFUSALS_MAX) {
+        let (last, count) = self.refusals;
+        if last == request && count >= REFUSALS_MAX {
             return Err(SchemaTooLarge);
         }
         Ok(())

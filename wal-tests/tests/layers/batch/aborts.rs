@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use wallaby_sql::{Limits, RequestKind, RqliteProgram, StatementResult, WriterOptions};
+use wallaby_sql::{
+    Limits, Parameter, RequestKind, RqliteProgram, Statement, StatementResult, Value, WriterOptions,
+};
 
 use crate::batch::fixture::{
     FOO, Fixture, execute, failed, only, programs, results, statement, transaction,
@@ -70,10 +72,7 @@ fn many_conflicts_that_roll_back_cause_few_reruns() {
     let oracle = rusqlite::Connection::open_in_memory().unwrap();
     oracle.execute_batch(schema).unwrap();
     let mut fixture = Fixture::plain(schema);
-    let rollbacks = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&rollbacks);
-    let count = move || _ = counted.fetch_add(1, Ordering::Relaxed);
-    fixture.connection.rollback_hook(Some(count)).unwrap();
+    let rollbacks = count_rollbacks(&mut fixture);
 
     let replies = fixture.run(&[execute(&Vec::from_iter(texts.iter().map(String::as_str)))]);
     assert_eq!(results(&replies[0]).len(), texts.len());
@@ -86,6 +85,32 @@ fn many_conflicts_that_roll_back_cause_few_reruns() {
     let all = "SELECT a FROM t UNION ALL SELECT rowid FROM f";
     assert_eq!(fixture.committed(all), Vec::from_iter(1..=100));
     assert_eq!(rollbacks.load(Ordering::Relaxed), 2);
+}
+
+#[test]
+fn conflicts_cause_few_reruns_if_a_binding_recompiles_their_statement() {
+    let mut fixture = Fixture::plain("CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES (1)");
+    let rollbacks = count_rollbacks(&mut fixture);
+    let conflicts = (2..22).map(|limit| Statement {
+        parameters: vec![Parameter {
+            name: None,
+            value: Value::Integer(limit),
+        }],
+        ..statement("INSERT OR ROLLBACK INTO t SELECT 2 UNION ALL SELECT 1 LIMIT ?")
+    });
+    let replies = fixture.run(&[RqliteProgram::new(RequestKind::Execute, conflicts)]);
+    let conflict = failed("UNIQUE constraint failed: t.a");
+    assert_eq!(results(&replies[0]), vec![conflict; 20]);
+    assert_eq!(fixture.committed("SELECT a FROM t"), [1]);
+    assert_eq!(rollbacks.load(Ordering::Relaxed), 2);
+}
+
+fn count_rollbacks(fixture: &mut Fixture) -> Arc<AtomicUsize> {
+    let rollbacks = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&rollbacks);
+    let count = move || _ = counted.fetch_add(1, Ordering::Relaxed);
+    fixture.connection.rollback_hook(Some(count)).unwrap();
+    rollbacks
 }
 
 #[test]

@@ -161,6 +161,16 @@ fn nothing_may_depend_on_a_shadow_table_but_its_content() {
     ] {
         fails(&mut fixture, sql, "may not depend on");
     }
+    // Within a transaction, the shadow tables are read again only if they may have changed.
+    for earlier in [
+        "CREATE TABLE d(a); DROP TABLE d",
+        "SAVEPOINT s; DROP TABLE f; CREATE TABLE d(a); ROLLBACK TO s",
+        "SAVEPOINT s; ALTER TABLE f RENAME TO h; CREATE TABLE d(a); ROLLBACK TO s",
+    ] {
+        let last = "CREATE TABLE c(a UNIQUE REFERENCES f_data)";
+        let sql = format!("BEGIN; {earlier}; CREATE TABLE e(a); {last}; COMMIT");
+        fails(&mut fixture, &sql, "may not depend on");
+    }
     succeeds(&mut fixture, "CREATE INDEX i ON f_content(c0)");
     succeeds(&mut fixture, "CREATE TABLE c(a REFERENCES f_content)");
     let insert = "INSERT INTO f VALUES ('word')";
