@@ -1,7 +1,7 @@
 openapi: 3.1.0
 info:
   title: Wallaby
-  version: 0.6.0
+  version: 0.7.0
   license: {name: MIT OR Apache-2.0, identifier: MIT OR Apache-2.0}
   description: |
     rqlite's HTTP API, libSQL's protocol (Hrana) and Wallaby's extensions. Any node accepts any
