@@ -435,12 +435,17 @@ pub enum UsageError {
         /// The IDs of all members.
         members: Vec<String>,
     },
-    /// An import without `--replace` would overwrite the data described here.
+    /// An import without `--replace` would overwrite data.
     #[error(
-        "the import would overwrite {0}; to proceed, take a backup (wallaby backup before.db) and \
-         add --replace"
+        "the import would overwrite {existing}; to proceed, take a backup (wallaby backup \
+         before.db{target}) and add --replace"
     )]
-    WouldOverwrite(String),
+    WouldOverwrite {
+        /// Describes that data.
+        existing: String,
+        /// The flags that select the same cluster and database, each after a space.
+        target: String,
+    },
 }
 
 /// A failure of a statement or a dot command in the shell.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use serde_json::{Value, json};
+use wallaby_api::remedy::quote;
 use wallaby_archive::SourceFile;
 use wallaby_rows::Format;
 use wallaby_wal::{ClusterId, Settings};
@@ -18,6 +19,7 @@ use crate::cluster_flags::ClusterFlags;
 use crate::error::{ClientError, UsageError};
 use crate::extraction::{self, Extracted};
 use crate::output::{print_json, print_line};
+use crate::remedy::typed_connection;
 use crate::{switch, transfer};
 
 /// The flags of `wallaby import`.
@@ -86,7 +88,11 @@ pub fn run(flags: &ImportFlags) -> Result<(), ClientError> {
     } else if (tables.is_some() || is_sqlite(file)?)
         && let Some(existing) = existing(&cluster, tables)?
     {
-        let error = UsageError::WouldOverwrite(existing).into();
+        let name = flags.cluster.database_name()?;
+        let database =
+            name.map_or_else(String::new, |name| format!(" --database {}", quote(&name)));
+        let target = database + &typed_connection(&flags.cluster);
+        let error = UsageError::WouldOverwrite { existing, target }.into();
         return Err(with_missing_database(error, &flags.cluster));
     }
     let extracted = tables.map_or(Ok(None), |names| extraction::extract(file, names, None))?;

@@ -121,6 +121,11 @@ fn commands_act_only_on_the_selected_database() {
         ("import -token TOKEN -replace a.db", 1, "permission denied"),
         ("status -token TOKEN -wait", 1, "may not see"),
         ("restore -token TOKEN file:///archive", 1, "-database"),
+        (
+            "import -database other a.db",
+            1,
+            "before.db --database other",
+        ),
         ("restore -database other a.db", 1, "/d/other"),
         ("restore -database other -yes a.db", 0, "?database=other"),
         ("changes enable -database acme", 0, "capture: on"),
