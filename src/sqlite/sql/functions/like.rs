@@ -212,7 +212,7 @@ impl Syntax {
 
 /// The offset of the first NUL, or of two bytes that may be `pair` in any case. In most texts, one
 /// character is too frequent to skip much.
-// Inlined into the matcher, a profile-guided build does not vectorize the loop.
+// As a function of its own, the loop is vectorized in a profile-guided build too.
 #[inline(never)]
 fn bytes_before_pair(text: &[u8], pair: [u8; 2]) -> usize {
     const CASE_BIT: u8 = b'a' ^ b'A';

@@ -111,7 +111,7 @@ pub(crate) fn configure(
     Ok(connection)
 }
 
-/// Gives a private connection a large page cache. It must close before the permit is dropped.
+/// Gives a private connection a large page cache. Keep the permit until the connection closes.
 pub(crate) fn enlarge_cache(
     connection: &Connection,
     _permit: &LargeCachePermit,
