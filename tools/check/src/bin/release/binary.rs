@@ -107,6 +107,9 @@ pub(crate) fn build(
         // Cargo asks the linker to strip debug information, and zig then strips the symbols too.
         .env("CARGO_PROFILE_DIST_STRIP", "none")
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"))
+        // zig's compiler claims to be GCC 4.2, for which SQLite checks each integer multiplication
+        // with a division, and swaps bytes one at a time.
+        .env(format!("CFLAGS_{target}"), "-fgnuc-version=5.4.0")
         .status();
     if !status.is_ok_and(|status| status.success()) {
         return Err(format!(
