@@ -112,6 +112,14 @@ int wallaby_discard_temporary(sqlite3 *db) {
     return SQLITE_OK;
 }
 
+/*
+ * Whether deferred foreign keys keep the transaction from committing. SQLITE_DBSTATUS_DEFERRED_FKS
+ * misses a negative count, which results when a new row is the parent of earlier orphans.
+ */
+int wallaby_has_deferred_violations(sqlite3 *db) {
+    return db->nDeferredCons != 0 || db->nDeferredImmCons != 0;
+}
+
 /* Sets the size of the page cache. `PRAGMA cache_size` also sets that of each buffer of a sort. */
 void wallaby_set_page_cache(sqlite3 *db, int kib) {
     sqlite3BtreeSetCacheSize(db->aDb[0].pBt, -kib);

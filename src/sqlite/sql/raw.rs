@@ -39,6 +39,7 @@ unsafe extern "C" {
     fn wallaby_demote_rollback(statement: *mut ffi::sqlite3_stmt) -> c_int;
     fn wallaby_set_page_cache(database: *mut ffi::sqlite3, kib: c_int);
     fn wallaby_discard_temporary(database: *mut ffi::sqlite3) -> c_int;
+    fn wallaby_has_deferred_violations(database: *mut ffi::sqlite3) -> c_int;
 }
 
 /// Returns the error of the last call on `database`.
@@ -514,11 +515,11 @@ pub(crate) fn load_extension(connection: &Connection, path: &Path) -> Result<(),
     }
 }
 
-/// Returns whether the open transaction violates a deferred foreign key
-/// (`SQLITE_DBSTATUS_DEFERRED_FKS`). Releasing an inner savepoint does not check this, and the
-/// COMMIT would fail for the whole batch.
+/// Returns whether the open transaction violates a deferred foreign key. Releasing an inner
+/// savepoint does not check this, and the COMMIT would fail for the whole batch.
 pub(crate) fn deferred_foreign_keys_open(connection: &Connection) -> bool {
-    status(connection, ffi::SQLITE_DBSTATUS_DEFERRED_FKS) != 0
+    // SAFETY: the connection is open and borrowed by this thread.
+    unsafe { wallaby_has_deferred_violations(connection.handle()) != 0 }
 }
 
 /// Returns the memory of the connection's parsed schemas, which takes a pass over them.

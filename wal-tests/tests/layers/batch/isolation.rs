@@ -47,6 +47,28 @@ fn rerun_of_a_batch_keeps_the_counters_of_each_request() {
 }
 
 #[test]
+fn negative_count_of_violations_stays_with_its_request() {
+    let mut fixture = Fixture::with_foreign_keys(
+        "CREATE TABLE parent (id INTEGER PRIMARY KEY);
+         CREATE TABLE child (parent INTEGER REFERENCES parent DEFERRABLE INITIALLY DEFERRED);",
+    );
+    let orphans = "INSERT INTO child VALUES (7), (7)";
+    fixture.run(&[execute(&["PRAGMA foreign_keys = OFF", orphans])]);
+    let replies = fixture.run(&[
+        // One violation is counted, and two are subtracted.
+        transaction(&[
+            "INSERT INTO child VALUES (8)",
+            "INSERT INTO parent VALUES (7)",
+        ]),
+        execute(&["INSERT INTO child VALUES (9)"]),
+    ]);
+    let error = "FOREIGN KEY constraint failed";
+    assert_eq!(results(&replies[1]), [failed(error)]);
+    let code = ErrorCode::Sqlite(SQLITE_CONSTRAINT_FOREIGNKEY);
+    assert_eq!(replies[0], Reply::failed(StepError::new(code, error)));
+}
+
+#[test]
 fn deferred_foreign_key_fails_only_violating_request() {
     let mut fixture = Fixture::with_foreign_keys(
         "CREATE TABLE parent (id INTEGER PRIMARY KEY);

@@ -148,6 +148,33 @@ fn rebuild_keeps_children_and_commit_checks_deferred_keys() {
     cluster.assert_healthy_logs();
 }
 
+/// The new parent repairs two violations that SQLite has not counted, so its count is negative.
+#[test]
+fn parent_of_old_orphans_hides_no_violation() {
+    let cluster = start(2, &[]);
+    let adopt = "INSERT INTO p VALUES(7)";
+    let before = format!("{FAMILY}; {ORPHAN}; {ORPHAN}");
+    let local = rusqlite::Connection::open_in_memory().unwrap();
+    let script = format!("{before}; BEGIN; {VIOLATE}; {adopt}");
+    local.execute_batch(&script).unwrap();
+    local.execute_batch("COMMIT").unwrap_err();
+    assert!(!local.is_autocommit());
+    for is_interactive in [true, false] {
+        let mut stream = Connection::new(&cluster, usize::from(is_interactive));
+        stream.run_together(&split(&before));
+        let mut steps = vec!["BEGIN", VIOLATE];
+        if is_interactive {
+            stream.run(&std::mem::take(&mut steps));
+        }
+        steps.extend([adopt, "COMMIT", "ROLLBACK"]);
+        let codes = stream.codes(&steps);
+        assert_eq!(codes[codes.len() - 3..], ["ok", "SQLITE_CONSTRAINT", "ok"]);
+        let children = stream.rows("SELECT group_concat(p) FROM d");
+        assert_eq!(children, json!([["1,2,7,7"]]));
+    }
+    cluster.assert_healthy_logs();
+}
+
 /// drizzle-kit selects a renamed column from the old table by its new name.
 #[test]
 fn unknown_column_in_double_quotes_is_no_string() {

@@ -34,9 +34,11 @@ impl Oracle {
     }
 
     /// Compiling alone does not always notice a schema change by another connection, or that a
-    /// failed one has been undone.
+    /// failed one has been undone. After a failed ALTER TABLE, even ROLLBACK TO goes unnoticed, and
+    /// a temporary trigger that it has removed would still fire.
     fn refresh_schema(&self) {
-        self.query("SELECT count(*) FROM sqlite_schema").unwrap();
+        let both = "SELECT count(*) FROM main.sqlite_schema, temp.sqlite_schema";
+        self.query(both).unwrap();
     }
 
     /// Returns whether a statement has failed since the last call.
@@ -70,6 +72,8 @@ impl Oracle {
         let result = self.query(sql).map_err(step_error);
         if result.is_err() {
             self.has_failed.set(true);
+        }
+        if result.is_err() || sql.starts_with("ROLLBACK") {
             self.refresh_schema();
         }
         if self.is_autocommit() {
