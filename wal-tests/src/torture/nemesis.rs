@@ -397,7 +397,10 @@ impl<'a> Nemesis<'a> {
         std::thread::sleep(self.plan.schedule.length(&mut self.random));
         self.kill(killed, Instant::now());
         self.cluster.disk(killed).set(None);
-        let (started, limit) = (Instant::now(), commit_limit(&delays, Some(killed)));
+        // The 14 syncs of a checkpoint can take most of the usual limit, and the loads and
+        // transactions that have waited meanwhile run before this write.
+        let limit = commit_limit(&delays, Some(killed)) * 3 / 2;
+        let started = Instant::now();
         let (client, mut has_committed) = (Client::new(limit), false);
         let address = self.cluster.address((killed + 1) % delays.len());
         while !has_committed && started.elapsed() < limit {
