@@ -51,6 +51,21 @@ fn named_databases_and_interrupted_joins_of_0_6_0_continue() {
 }
 
 #[test]
+fn data_directories_of_0_7_0_open() {
+    open_data_directories("0.7.0");
+}
+
+#[test]
+fn archives_of_0_7_0_restore_and_continue() {
+    continue_archives("0.7.0");
+}
+
+#[test]
+fn named_databases_and_interrupted_joins_of_0_7_0_continue() {
+    continue_cluster("0.7.0-cluster");
+}
+
+#[test]
 fn data_directories_of_format_6_open() {
     open_data_directories("format-6");
 }
