@@ -260,13 +260,19 @@ fn run_sessions(cluster: &ProcessCluster, path: &Path, random: &mut Random, sign
         let session = &mut sessions[current];
         let mut pipeline = session.pipeline(random);
         let closes = number == requests || random.chance(3);
-        if closes {
-            pipeline.push((json!({"type": "close"}), Value::Null));
+        let mut close = Vec::from_iter(closes.then(|| (json!({"type": "close"}), Value::Null)));
+        // Unlike SQLite, the server rejects a pragma whose own request would discard it.
+        let has_pragma = |(request, _): &Exchange| request.to_string().contains("PRAGMA");
+        if !pipeline.iter().any(has_pragma) {
+            pipeline.append(&mut close);
         }
         let node = random.below(cluster.size());
         println!("request {number}: session {current}, node {node}");
         signal();
         session.check(cluster.address(node), pipeline);
+        if !close.is_empty() {
+            session.check(cluster.address(node), close);
+        }
         if closes {
             // This fails if no transaction is open.
             let _ = session.oracle.execute("ROLLBACK");
