@@ -163,14 +163,15 @@ fn restored(store: &Store, file: &Path) -> Result<Vec<u8>, Error> {
 /// test.
 #[track_caller]
 fn retry<T>(mut work: impl FnMut() -> Result<T, Error>) -> T {
+    let mut errors = Vec::new();
     for _ in 0..ATTEMPTS {
         match work() {
             Ok(done) => return done,
-            Err(Error::Store { .. } | Error::File { .. }) => {}
+            Err(error @ (Error::Store { .. } | Error::File { .. })) => errors.push(error),
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("still failing after {ATTEMPTS} attempts");
+    panic!("still failing after {ATTEMPTS} attempts: {errors:#?}");
 }
 
 const THREADS: u32 = 12;
