@@ -3,7 +3,8 @@
 //! * Whenever a healthy majority exists for 15 s, a write succeeds. A majority is healthy if its
 //!   nodes, their disks and the links between them have no fault, whatever happens to the others.
 //! * Whenever writes fail for 15 s, no node reports its health as `ok`.
-//! * A majority with slow disks gets the time for 20 syncs more; see [`commit_limit`].
+//! * A majority with slow disks gets the time for 20 syncs more; see [`commit_limit`]. Real
+//!   clusters get 1.5 times that limit after a failover.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
