@@ -1,5 +1,6 @@
 //! Runs moto, a third-party S3 server, with one bucket named `bucket`.
 
+use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -33,17 +34,10 @@ pub fn serve_s3(setup: &Setup) -> Option<(Server, u16)> {
         "-p",
         &port.to_string(),
     ]);
-    let child = command.envs(NO_PROXIES).stderr(Stdio::null()).spawn();
-    let server = Server(child.expect("Python was just installed"));
+    let server = Server::start(command.envs(NO_PROXIES).stderr(Stdio::null()), port);
     let agent: ureq::Agent = ureq::Agent::config_builder().proxy(None).build().into();
-    let started = Instant::now();
-    while let Err(error) = agent
-        .put(format!("http://127.0.0.1:{port}/bucket"))
-        .send_empty()
-    {
-        assert!(started.elapsed() < Duration::from_secs(120), "{error}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let bucket = agent.put(format!("http://127.0.0.1:{port}/bucket"));
+    bucket.send_empty().expect("the server creates the bucket");
     Some((server, port))
 }
 
@@ -51,6 +45,22 @@ pub fn serve_s3(setup: &Setup) -> Option<(Server, u16)> {
 pub struct Server(pub Child);
 
 impl Server {
+    /// Runs a command, and waits until it listens on a loopback port.
+    ///
+    /// # Panics
+    ///
+    /// If it does not listen within two minutes.
+    #[must_use]
+    pub fn start(command: &mut Command, port: u16) -> Self {
+        let server = Self(command.spawn().expect("the server is installed"));
+        let started = Instant::now();
+        while let Err(error) = TcpStream::connect(("127.0.0.1", port)) {
+            assert!(started.elapsed() < Duration::from_secs(120), "{error}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        server
+    }
+
     /// Sends a signal.
     ///
     /// # Panics

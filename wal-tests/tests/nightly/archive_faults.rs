@@ -45,7 +45,7 @@ fn archive_restores_despite_store_faults() {
         server.arg(sources("s3").join("faults.py"));
         server.args([&port.to_string(), &seed().to_string(), "40"]);
         server.args([&count, &certificate, &key]);
-        let _server = Server(server.spawn().unwrap());
+        let _server = Server::start(&mut server, port);
         let (objects, expected) = history(&setup.path("history"));
         let wanted = std::env::var("WAL_FAULTS").map_or(300, |number| number.parse().unwrap());
         let is_enough = || {

@@ -2,7 +2,6 @@
 //! signatures. Google Cloud Storage is tested without authentication against the S3 server, because
 //! its XML API uses the same requests.
 
-use std::net::TcpStream;
 use std::process::Command;
 use std::time::Instant;
 
@@ -41,11 +40,8 @@ fn archive_restores_from_azure() {
         "--disableTelemetry",
     ]);
     server.args(["--skipApiVersionCheck", "--blobPort", &port.to_string()]);
-    let _server = Server(server.spawn().unwrap());
-    let mut cluster = prepare("az://bucket/a");
-    cluster.wait("the server", |_| {
-        TcpStream::connect(("127.0.0.1", port)).map_err(|error| error.to_string())
-    });
+    let _server = Server::start(&mut server, port);
+    let cluster = prepare("az://bucket/a");
     let url = format!("http://127.0.0.1:{port}");
     let mut make = here(&["node", "-e", MAKE_CONTAINER, &url]);
     make.envs(NO_PROXIES);
