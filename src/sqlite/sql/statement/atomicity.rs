@@ -28,6 +28,7 @@ use crate::results::result_space::ResultSpace;
 use crate::statement::control::ParsedSchema;
 use crate::statement::counters::ChangeCounters;
 use crate::statement::parameters;
+use crate::statement::settings::check_deferred_keys;
 use crate::text::tokens::Keyword;
 use crate::values::Statement;
 
@@ -224,7 +225,7 @@ impl Run<'_> {
         let mut is_counted = result.as_ref().is_err_and(|it| it.code == RESULT_TOO_LARGE);
         if !is_undone
             && self.checks_foreign_keys()
-            && let Err(failure) = self.executor.settings.check_foreign_keys(self.connection)
+            && let Err(failure) = check_deferred_keys(self.connection)
         {
             result = Err(failure);
             is_undone = true;

@@ -84,11 +84,10 @@ impl Settings {
 
     /// Applies a client's `PRAGMA foreign_keys` to the current request.
     pub(crate) fn apply(&mut self, connection: &Connection, is_on: bool) -> Result<(), Failure> {
-        if is_on == self.foreign_keys {
-            return Ok(());
+        if self.foreign_keys && !is_on {
+            // Without enforcement, SQLite would not notice that an open violation is resolved.
+            check_deferred_keys(connection)?;
         }
-        // An open deferred violation would otherwise fail the COMMIT of the whole batch.
-        self.check_foreign_keys(connection)?;
         self.enforce_foreign_keys(connection, is_on)
     }
 
@@ -241,19 +240,20 @@ impl Settings {
         self.guard.flags().changed.set(flags, !is_default);
         Ok(())
     }
+}
 
-    /// Checks deferred foreign keys, as COMMIT would.
-    ///
-    /// # Errors
-    ///
-    /// A deferred foreign key is violated. The error has SQLite's code and message.
-    pub(crate) fn check_foreign_keys(&self, connection: &Connection) -> Result<(), Failure> {
-        if self.foreign_keys && raw::deferred_foreign_keys_open(connection) {
-            return Err(Failure::new(
-                ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
-                "FOREIGN KEY constraint failed",
-            ));
-        }
-        Ok(())
+/// Checks deferred foreign keys, as COMMIT would. It does so without enforcement too, because
+/// `ROLLBACK TO` can bring back a violation from before enforcement was turned off.
+///
+/// # Errors
+///
+/// A deferred foreign key is violated. The error has SQLite's code and message.
+pub(super) fn check_deferred_keys(connection: &Connection) -> Result<(), Failure> {
+    if raw::deferred_foreign_keys_open(connection) {
+        return Err(Failure::new(
+            ffi::SQLITE_CONSTRAINT_FOREIGNKEY,
+            "FOREIGN KEY constraint failed",
+        ));
     }
+    Ok(())
 }

@@ -10,6 +10,7 @@ use crate::session::control::BeginMode;
 use crate::session::progress::SessionState;
 use crate::statement::client_transaction::Savepoints;
 use crate::statement::counters::{self, CounterTracker};
+use crate::statement::settings::check_deferred_keys;
 use crate::text::tokens::Keyword;
 
 /// The error for COMMIT or ROLLBACK in a request with `transaction`.
@@ -91,7 +92,7 @@ impl Executor {
             self.guard.set_mode(Mode::Server);
             checked?;
         }
-        self.settings.check_foreign_keys(connection)
+        check_deferred_keys(connection)
     }
 
     /// Rolls back the client's transaction after `failure`, unless the client is a session, which

@@ -69,6 +69,29 @@ fn negative_count_of_violations_stays_with_its_request() {
 }
 
 #[test]
+fn violation_that_a_savepoint_restores_stays_with_its_request() {
+    let mut fixture = Fixture::with_foreign_keys(
+        "CREATE TABLE parent (id INTEGER PRIMARY KEY);
+         CREATE TABLE child (parent INTEGER REFERENCES parent DEFERRABLE INITIALLY DEFERRED);",
+    );
+    let steps = "INSERT INTO child VALUES (9); SAVEPOINT s; DELETE FROM child; \
+        PRAGMA foreign_keys = OFF; ROLLBACK TO s";
+    let replies = fixture.run(&[
+        execute(&[&format!("BEGIN; {steps}; COMMIT")]),
+        execute(&[&format!("SAVEPOINT outermost; {steps}; RELEASE outermost")]),
+        transaction(&[steps]),
+        execute(&["INSERT INTO parent VALUES (1)"]),
+    ]);
+    let error = "FOREIGN KEY constraint failed";
+    assert_eq!(results(&replies[0]), [failed(error)]);
+    assert_eq!(results(&replies[1]), [failed(error)]);
+    let code = ErrorCode::Sqlite(SQLITE_CONSTRAINT_FOREIGNKEY);
+    assert_eq!(replies[2], Reply::failed(StepError::new(code, error)));
+    assert_eq!(results(&replies[3]), [written(1, 1)]);
+    assert_eq!(fixture.committed("SELECT count(*) FROM child"), [0]);
+}
+
+#[test]
 fn deferred_foreign_key_fails_only_violating_request() {
     let mut fixture = Fixture::with_foreign_keys(
         "CREATE TABLE parent (id INTEGER PRIMARY KEY);
