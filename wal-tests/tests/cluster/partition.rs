@@ -76,6 +76,7 @@ fn leader_that_cannot_send_is_replaced() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn leader_that_cannot_receive_is_replaced() {
     simulated(|| {
         let (cluster, writers) = begin(|_| {});

@@ -177,6 +177,7 @@ fn held_result_times_out() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn lost_commit_fails_the_transaction_on_top_of_it() {
     simulated(|| {
         for sql in [READ, "COMMIT", "INSERT INTO t VALUES(4)"] {

@@ -34,6 +34,7 @@ fn assert_stays(cluster: &InProcessCluster, leader: usize) {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn leader_hands_over_between_transactions_and_yields_to_a_move() {
     simulated(|| {
         let (mut cluster, old) = start(|_| {});

@@ -85,6 +85,7 @@ fn is_fresh(cluster: &InProcessCluster, node: usize, strict: bool) -> bool {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn leader_without_quorum_and_its_follower_become_stale() {
     simulated(|| {
         let (cluster, old, follower) = start(5);

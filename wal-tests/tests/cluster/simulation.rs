@@ -181,6 +181,7 @@ fn same_seed_replays_same_events() {
 
 /// Self-test: the simulation must be able to detect data loss.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn lost_syncs_are_detected() {
     // A run loses data only if a write was acknowledged just before one of its power failures.
     let run = |seed: u64| {

@@ -193,6 +193,7 @@ fn idle_disk_is_reported_when_slow_or_hung() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn slow_leader_hands_over_once_and_is_reported() {
     simulated(|| {
         let (cluster, _) = start(3);

@@ -111,6 +111,7 @@ fn conflict_is_final() {
 
 /// The age limit is out of reach, as it is if a clock is wrong.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn forgotten_commit_never_runs_again() {
     simulated(|| {
         let (mut cluster, leader) = start(|options| {

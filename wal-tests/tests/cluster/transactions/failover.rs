@@ -111,6 +111,7 @@ fn deposed_leader_does_not_deny_the_commit_of_its_successor() {
 
 /// The old leader leads again, and still knows the duplicate, but no longer the commit.
 #[test]
+#[ignore = "long: cargo test-all"]
 fn duplicate_does_not_deny_a_forgotten_commit() {
     simulated(|| {
         let (cluster, old) = start(no_idle_timeout);

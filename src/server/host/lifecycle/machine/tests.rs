@@ -449,6 +449,7 @@ fn throttled_replica_holds_up_no_leader_and_outlasts_a_hung_opening() {
 }
 
 #[test]
+#[ignore = "long: cargo test-all"]
 fn model_keeps_its_invariants_in_10_000_schedules() {
     for seed in 0..10_000 {
         let mut model = Model::new(seed);
