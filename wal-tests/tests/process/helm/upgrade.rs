@@ -11,7 +11,7 @@ use wal_tests::third_party::Setup;
 
 use super::pods::Pods;
 use super::{GENERATED_USERS, admin_password};
-use super::{VOTERS, assert_rows, execute, helm, helm_on, parse, secret, setup};
+use super::{VOTERS, assert_rows, execute, helm, helm_on, install, parse, secret, setup};
 
 /// The metadata of an object that belongs to the release.
 fn owned(name: &str) -> Value {
@@ -246,7 +246,7 @@ fn previous_release_upgrades_with_its_values_by_hand() {
     let mut objects = parse(&helm_on(&chart, &setup, &["template", "wallaby"], &values).unwrap());
     let (mut pods, app) = (Pods::create(objects.clone()).unwrap(), ["-u", "app:secret"]);
     pods.use_binary(&binary);
-    pods.start_all();
+    install(&setup, &values, &mut pods);
     execute(&pods, 0, "CREATE TABLE t(v)", &app);
 
     objects.retain(|it| it["kind"] == "Secret");
