@@ -266,6 +266,26 @@ impl Grant {
         })
     }
 
+    /// The grant as nodes compare it. It omits what `all` and `join` imply only since release
+    /// 0.7.0, so that the same file counts as equal during a rolling upgrade.
+    pub(super) fn compared(&self) -> Self {
+        let has = |wanted: Permissions| wanted.without(self.permissions).is_empty();
+        let implied: &[Permission] = if has(Permissions::ALL) {
+            &[]
+        } else if has(Permissions::of(&[Permission::Join])) {
+            &[Permission::Promote]
+        } else if has(Permissions::of(&Self::LIMITED)) {
+            &[Permission::Optimize]
+        } else {
+            &[]
+        };
+        Self {
+            permissions: self.permissions.without(Permissions::of(implied)),
+            databases: self.databases.clone(),
+            sessions: self.sessions,
+        }
+    }
+
     /// A permission that this grants on some database where `permits` denies it.
     pub(crate) fn first_beyond(
         &self,

@@ -426,8 +426,9 @@ impl fmt::Debug for Users {
 impl Table {
     fn digest_grants(&self) -> String {
         let users = self.users.iter();
-        let users = users.map(|(name, user)| (name.as_str(), &user.grant, user.limits));
-        let all = Vec::from_iter(users.chain([(WILDCARD_USER, &self.anonymous, self.limits)]));
+        let users = users.map(|(name, user)| (name.as_str(), user.grant.compared(), user.limits));
+        let anonymous = (WILDCARD_USER, self.anonymous.compared(), self.limits);
+        let all = Vec::from_iter(users.chain([anonymous]));
         // Nodes of different releases compare this, so `tables` adds nothing where it is absent.
         let mut text = format!("{all:?}");
         for (name, user) in &self.users {
@@ -569,6 +570,28 @@ mod tests {
         let users = Users::open(&path).unwrap();
         std::fs::remove_file(&path).unwrap();
         users
+    }
+
+    /// A different digest would fail the check `flags` during a rolling upgrade.
+    #[test]
+    fn digest_of_grants_equals_that_of_the_previous_release() {
+        let text = r#"[
+            {"username": "admin", "password": "p", "perms": ["all"]},
+            {"username": "node", "password": "p", "perms": ["join", "load", "status"]},
+            {"username": "operator", "password": "p", "databases": ["*"], "perms": [
+                "backup", "changes", "changes-admin", "databases", "join-read-only", "leader-ops",
+                "mount", "purge", "remove", "snapshot", "statements", "ui"]},
+            {"username": "app", "password": "p", "perms": ["query", "execute"],
+                "databases": ["shop"], "time_limit": "5s", "hold_limit": "2s",
+                "libsql_level": "weak", "libsql_foreign_keys": false, "libsql_timeout": "1m",
+                "libsql_concurrent": true},
+            {"username": "owner", "password": "p", "perms": ["all"], "databases": ["shop"]},
+            {"username": "*", "perms": ["ready"]}
+        ]"#;
+        assert_eq!(
+            users("digest", text).table().digest_grants(),
+            "SHA256:e3a3df6a74c2ec604d313d328be3e04166d6a1fb2c4c417d52bf8ca9f6165941"
+        );
     }
 
     #[test]

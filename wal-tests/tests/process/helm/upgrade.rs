@@ -262,8 +262,8 @@ fn previous_release_upgrades_with_its_values_by_hand() {
             pods.destroy(pod);
         }
         pods.start_all();
+        let status = "kubectl exec -n shop wallaby-0 -- /wallaby status --wait-seconds=60";
+        pods.kubectl(status).unwrap();
     }
     assert_rows(&mut pods, VOTERS, 3, &app);
-    let status = "kubectl exec -n shop wallaby-0 -- /wallaby status --wait-seconds=60";
-    pods.kubectl(status).unwrap();
 }
