@@ -115,7 +115,7 @@ int wallaby_discard_temporary(sqlite3 *db) {
 /*
  * Whether deferred foreign keys keep the transaction from committing. SQLITE_DBSTATUS_DEFERRED_FKS
  * misses a negative count, which results when a new row is the parent of earlier orphans.
- * COMMIT only tests the sum, but counts that cancel would affect the next request of the batch.
+ * Unlike COMMIT, this tests each count: +1 and -1 would affect the next request of the batch.
  */
 int wallaby_has_deferred_violations(sqlite3 *db) {
     return db->nDeferredCons != 0 || db->nDeferredImmCons != 0;

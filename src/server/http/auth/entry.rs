@@ -266,8 +266,8 @@ impl Grant {
         })
     }
 
-    /// The grant as nodes compare it. It omits what `all` and `join` imply only since release
-    /// 0.7.0, so that the same file counts as equal during a rolling upgrade.
+    /// The grant as nodes compare it. A node of 0.6.0 must get the same result during a rolling
+    /// upgrade, so this omits the permissions that it does not derive from `all` or `join`.
     pub(super) fn compared(&self) -> Self {
         let has = |wanted: Permissions| wanted.without(self.permissions).is_empty();
         let implied: &[Permission] = if has(Permissions::ALL) {
